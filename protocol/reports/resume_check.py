@@ -49,6 +49,8 @@ class ResumeCheck(msgspec.Struct, frozen=True, tag="resume_check", omit_defaults
     refusal: The error, with its fix, that ends the job if the same inputs give another loss. Empty if the job goes on.
     is_doubt_lasting: Equal steps do not clear the doubt, because it is unknown what the checkpoint lacks.
     unconfirmed: Why no equal loss verifies this resume, as a phrase that follows "rank N".
+    has_external_loader: Megatron leaves the position in the data to the loader, so a close loss proves too little.
+    has_same_batch: With such a loader, this rank has compared a batch, and has found the recorded one.
     """
 
     round: int
@@ -64,3 +66,5 @@ class ResumeCheck(msgspec.Struct, frozen=True, tag="resume_check", omit_defaults
     refusal: str = ""
     is_doubt_lasting: bool = False
     unconfirmed: str = ""
+    has_external_loader: bool = False
+    has_same_batch: bool = False

@@ -54,7 +54,7 @@ PART_OF = {
 EXEMPT = {
     *("__init__", "_guarded", "note_fork"),  # these only store fields, or are the guard
     *("timed_groups", "timed_restore"),  # these only create an object
-    *("_add_batch", "hash_batch", "_is_double", "_values_in", "_sample"),  # any error means an unknown kind of batch
+    *("_add_batch", "note_taken"),  # any error means an unknown kind of batch
     *("_synchronize", "decode"),  # any error counts as one of the storage
     "_flatten",  # any error counts as a refusal by the user's hooks or state dicts
 }

@@ -31,7 +31,7 @@ from ...protocol.reports.loaded_code import LoadedCode
 from ...protocol.reports.resume_check import STEPS_COMPARED, Comparison, ResumeCheck
 from ...protocol.settings import Settings
 from ..collectives.devices import await_queued_work
-from .comparing import StepComparison, compare
+from .comparing import StepComparison, compare, has_same_batch
 from .losses import LossWatch
 from .records import POLL_S, Conditions, Defer, Entry, Kind, RecordFile, native_id
 from .source_files import SOURCE_FILES
@@ -87,6 +87,8 @@ class RoundCheck:
         """The backward passes belong to no step, because a framework will undo them."""
         self.is_after_training = False
         """A training has ended in this round, and no other has begun."""
+        self.has_external_loader = False
+        """See `ResumeCheck`."""
         self._file: RecordFile | None = None
         self._recorder: Recorder | None = None
         self._hooks = ExitStack()
@@ -204,12 +206,25 @@ class RoundCheck:
         if not RESUME_CHECK.has_failed:
             self._recorder = Recorder(step + 1, self._note_update, self._store_first_loss)
             self._hooks.callback(self._recorder.close)
+            if self._entry is not None:
+                self._recorder.needs_loaded = any(record.batches for record in self._entry.steps)
 
     @_guarded
     def note_batch(self, batch: object) -> None:
         """Note a batch that the running step will train on."""
         if self._recorder is not None and not self._is_frozen:
             self._recorder.note_batch(batch)
+
+    @_guarded
+    def note_taken(self, source: int, batch: object) -> None:
+        """Note a batch that the running step has taken from an external loader's iterator with the number `source`."""
+        if self._recorder is not None and not self._is_frozen:
+            self._recorder.note_taken(source, batch)
+
+    @property
+    def is_in_rerun(self) -> bool:
+        """Whether the running step is being run again, on the same batches."""
+        return self._recorder is not None and self._recorder.draft.is_rerun
 
     @RESUME_CHECK.local()
     def note_loaded(self, batch: object) -> None:
@@ -254,6 +269,7 @@ class RoundCheck:
             del draft.record.losses[draft.settled :]
             del draft.copies[draft.settled :]
             draft.passes = draft.settled
+            draft.is_rerun = True
             self._withdraw_losses(draft)
 
     @_guarded
@@ -491,10 +507,13 @@ class RoundCheck:
             entry = None
         if entry is not None and draft.is_pending and not self._is_frozen:
             await_queued_work()
-        result = compare(entry, report.count, draft.read(), self._conditions(recorder))
+        record = draft.read()
+        result = compare(entry, report.count, record, self._conditions(recorder))
         if result.doubt:
             self._doubts.append(lambda: Doubt(result.doubt))
         if entry is not None and result.comparison is not Comparison.NO_RECORD:
+            if self.has_external_loader and has_same_batch(entry.steps[report.count], record):
+                report = replace(report, has_same_batch=True)
             count = report.count + 1
             is_final = result.comparison.differs or count >= len(entry.steps)
             report = replace(report, step=draft.step, count=count, is_final=is_final, **result._asdict())
@@ -502,7 +521,9 @@ class RoundCheck:
             report = replace(report, is_final=True)
         else:
             report = replace(report, step=draft.step, is_final=True, detail=result.detail)
-        self._send_report(report)
+        if report.is_final:
+            recorder.needs_loaded = False
+        self._send_report(replace(report, has_external_loader=self.has_external_loader))
 
     def _send_report(self, report: ResumeCheck) -> None:
         if self._known is not None and self._known.comparison > report.comparison:

@@ -9,7 +9,7 @@ from math import inf, isclose
 from typing import NamedTuple
 
 from ...protocol.reports.resume_check import Comparison
-from .records import ITEMS, Conditions, Entry, StepRecord
+from .records import ITEMS, Conditions, Entry, StepRecord, TakenBatch
 
 TOLERANCE = 0.03
 """The relative difference up to which kernels that are not deterministic explain another loss.
@@ -53,6 +53,23 @@ def compare(entry: Entry | None, index: int, step: StepRecord, conditions: Condi
     return result
 
 
+def has_same_batch(recorded: StepRecord, step: StepRecord) -> bool:
+    """Return whether some batch is known to be that of the record."""
+    if any(now.is_complete and then.data == now.data for then, now in _taken_pairs(recorded, step)):
+        return True
+    return any(then == now for then, now in zip(recorded.batches, step.batches, strict=False))
+
+
+def _taken_pairs(recorded: StepRecord, step: StepRecord) -> list[tuple[TakenBatch, TakenBatch]]:
+    """Pair the batches of each iterator, because a warm-up reads those of virtual stages in another order."""
+    pairs: list[tuple[TakenBatch, TakenBatch]] = []
+    for source in {source for source, _ in step.taken}:
+        earlier = [batch for number, batch in recorded.taken if number == source]
+        later = [batch for number, batch in step.taken if number == source]
+        pairs += zip(earlier, later, strict=False)
+    return pairs
+
+
 def _tolerance(earlier: Conditions, now: Conditions, index: int) -> float:
     if not now.kernels or now.kernels != earlier.kernels:
         return TOLERANCE
@@ -65,6 +82,7 @@ def _compare_steps(recorded: StepRecord, step: StepRecord, tolerance: float) -> 
     losses = [loss for loss in recorded.losses if loss is not None]
     if losses != recorded.losses:  # that may have been the fault
         return StepComparison(Comparison.NO_RECORD, "the earlier loss was not finite")
+    taken = _taken_pairs(recorded, step)
     if warm_ups := _count_warm_ups(losses, step.losses, tolerance):
         if any(then.largest != now.largest for then, now in zip(recorded.batches, step.batches, strict=False)):
             # A loader that has resumed a few batches too early looks the same.
@@ -73,6 +91,7 @@ def _compare_steps(recorded: StepRecord, step: StepRecord, tolerance: float) -> 
     pairs = list(zip(losses, step.losses, strict=False))
     batches = list(zip(recorded.batches, step.batches, strict=False))
     has_other_data = any(then.largest != now.largest for then, now in batches)
+    has_other_data |= any(then.data != now.data for then, now in taken)
     if not pairs:
         if has_other_data:
             return StepComparison(Comparison.OTHER_BATCH)
@@ -82,7 +101,7 @@ def _compare_steps(recorded: StepRecord, step: StepRecord, tolerance: float) -> 
     worst = max(pairs, key=_distance)
     distance = _distance(worst)
     if distance > tolerance:
-        has_other_data = any(then != now for then, now in batches)
+        has_other_data = any(then != now for then, now in [*batches, *taken])
     if has_other_data and (distance or not any(recorded.losses)):  # any batch may have the loss 0
         return StepComparison(Comparison.OTHER_BATCH, "", *worst)
     generators = [name for name, state in step.generators.items() if recorded.generators.get(name, state) != state]

@@ -5,26 +5,23 @@ can see whether the loss has arrived without a call of CUDA, even after the devi
 """
 
 import sys
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field, is_dataclass
+from dataclasses import dataclass, field
 from functools import cache
-from itertools import cycle, islice
-from math import isfinite, prod
+from itertools import cycle
+from math import isfinite
 from typing import Any, cast
 from weakref import ref
 
-import numpy as np
 import torch
 from torch.optim.optimizer import register_optimizer_step_post_hook
-from xxhash import xxh3_64_intdigest
 
 from ...checkpoint_io.random_state import Streams, basic_streams, digest_of
 from ..shared.uncompiled import uncompiled
-from .records import ITEMS, Batch, StepRecord
+from .batch_hashes import hash_batch, hash_taken
+from .records import ITEMS, StepRecord
 
-ELEMENTS = 256
-DEPTH = 4
 SLOTS = 64 * ITEMS
 _NOT_ARRIVED = -sys.float_info.max
 
@@ -36,6 +33,7 @@ class Draft:
     step: The number of the step, as far as that is known.
     copies: The pinned memory of each loss that comes from a GPU.
     settled: The number of passes that a rerun does not repeat.
+    is_rerun: The step runs again, on the same batches.
     has_updated: An optimizer has made an update that no gradient scaler can have skipped.
     expected_rates: The first update's learning rates, if they were known at the first backward pass.
     generators: Their states at the first backward pass, and `earlier_generators` at that of the previous step. Only
@@ -46,6 +44,7 @@ class Draft:
     record: StepRecord = field(default_factory=StepRecord)
     passes: int = 0
     settled: int = 0
+    is_rerun: bool = False
     has_updated: bool = False
     copies: list[Any] = field(default_factory=list[Any])
     expected_rates: list[float] | None = None
@@ -79,13 +78,16 @@ class Draft:
         if not rates and self.expected_rates is not None:
             rates = [self.expected_rates]
         used = _hashes_of(self.generators) - _hashes_of(self.earlier_generators)
-        return StepRecord(self.losses(), list(record.batches), dict(used), rates, record.blank_steps)
+        return StepRecord(
+            self.losses(), list(record.batches), dict(used), rates, record.blank_steps, list(record.taken)
+        )
 
 
 class Recorder:
     """Fills the `draft` of the running step. Call `close` afterwards.
 
     loaded: The latest batch of any DataLoader. It stands for the batch of the next pass if the trainer reports none.
+    needs_loaded: Hash that batch even in a step with taken batches, because an earlier release has recorded only it.
     """
 
     def __init__(self, step: int, on_update: Callable[[Any], None], on_loss: Callable[[], None]) -> None:
@@ -95,6 +97,7 @@ class Recorder:
         self._on_loss = on_loss
         self.draft = Draft(step)
         self.loaded: object = None
+        self.needs_loaded = False
         self._has_reported_batches = False
         self._gpu: torch.device | None = None
         self._generators = basic_streams()
@@ -117,10 +120,17 @@ class Recorder:
         if step == self.draft.step and torch.cuda.is_initialized():
             self.draft.record.blank_steps += 1
         self.draft.step = step + 1
+        self.draft.record.taken.clear()
 
     def note_batch(self, batch: object) -> None:
         if self._add_batch(batch):
             self._has_reported_batches = True
+
+    def note_taken(self, source: int, batch: object) -> None:
+        taken = self.draft.record.taken
+        with suppress(Exception):  # as in `_add_batch`
+            if len(taken) < ITEMS and (hashes := hash_taken(batch)) is not None:
+                taken.append((source, hashes))
 
     def _add_batch(self, batch: object) -> bool:
         batches = self.draft.record.batches
@@ -143,7 +153,8 @@ class Recorder:
         if not draft.passes:
             self._note_inputs(draft)
         draft.passes += 1
-        if not self._has_reported_batches:
+        is_taken = any(batch.is_complete for _, batch in draft.record.taken)
+        if not self._has_reported_batches and (self.needs_loaded or not is_taken):
             self._add_batch(loaded)
         if root.numel() == 1 and root.is_floating_point():
             self._note_loss(draft, root.detach())
@@ -227,60 +238,3 @@ def _rates_of(optimizer: Any) -> list[float]:
     """Return the learning rates that are numbers. To read a tensor could wait for its GPU."""
     rates = (group.get("lr") for group in getattr(optimizer, "param_groups", ())[:ITEMS])
     return [float(rate) for rate in rates if isinstance(rate, int | float) and isfinite(rate)]
-
-
-def hash_batch(batch: object) -> Batch | None:
-    """Hash samples of a batch. Return None if it has no known values, or its largest tensor cannot be read."""
-    values = list(islice(_values_in(batch, DEPTH), ITEMS))
-    if not values:
-        return None
-    sizes = [prod(getattr(value, "shape", [0])) for value in values]
-    samples = list(map(_sample, values))
-    # All values of that size count, because the first may be an attention mask that every batch has.
-    largest = b"".join(sample for sample, size in zip(samples, sizes, strict=True) if size == max(sizes))
-    if not largest:
-        return None
-    if not any(sizes):
-        largest = b""
-    # A timestamp needs double precision, which training data rarely has.
-    samples = [sample for sample, value in zip(samples, values, strict=True) if not _is_double(value)]
-    return Batch(xxh3_64_intdigest(largest), xxh3_64_intdigest(b",".join(samples)))
-
-
-def _is_double(value: object) -> bool:
-    return isinstance(value, float) or str(getattr(value, "dtype", "")).endswith("float64")
-
-
-def _values_in(batch: Any, depth: int) -> Iterator[Any]:
-    kind = cast("type[object]", type(batch))
-    parts: Any = ()
-    if issubclass(kind, torch.Tensor | np.ndarray | int | float | str | bytes):
-        if not getattr(batch, "is_nested", False):
-            yield batch
-    elif issubclass(kind, list | tuple):
-        parts = batch[:ITEMS]
-    elif issubclass(kind, Mapping):
-        # Sorted, because the order of keys that come from a set differs between processes.
-        keys: list[Any] = list(islice(batch, ELEMENTS))
-        parts = (batch[key] for key in sorted(keys, key=str))
-    elif is_dataclass(kind):
-        parts = getattr(batch, "__dict__", {}).values()
-    if depth:
-        for part in parts:
-            yield from _values_in(part, depth - 1)
-
-
-def _sample(value: Any) -> bytes:
-    """Return some of a value's contents, or nothing if they cannot be read."""
-    if isinstance(value, str | bytes):
-        return ascii(value[:ELEMENTS]).encode()
-    if isinstance(value, int | float):
-        return str(value).encode()
-    array: Any = value
-    if isinstance(value, torch.Tensor):
-        if not value.is_cpu or value.layout != torch.strided or value.is_quantized or value.is_complex():
-            return b""
-        array = value.detach().view(getattr(torch, f"int{8 * value.element_size()}")).numpy()  # NumPy lacks bfloat16
-    if array.dtype.hasobject:
-        return b""
-    return str(array.shape).encode() + array.flat[:: array.size // ELEMENTS | 1].tobytes()

@@ -54,6 +54,24 @@ class Batch(NamedTuple):
     whole: int
 
 
+class TakenBatch(NamedTuple):
+    """Hashes of a batch that a step has taken from an external loader.
+
+    data: Of the tensors that hold its samples. None if it has no such tensor.
+    whole: Of its other values too.
+    is_readable: None of those tensors is out of reach, as on a GPU.
+    """
+
+    data: int | None
+    whole: int
+    is_readable: bool
+
+    @property
+    def is_complete(self) -> bool:
+        """Whether equal `data` means the same samples."""
+        return self.data is not None and self.is_readable
+
+
 class StepRecord(msgspec.Struct, omit_defaults=True):
     """What a rank has seen of one step. Each list ends early if the step was interrupted.
 
@@ -61,6 +79,7 @@ class StepRecord(msgspec.Struct, omit_defaults=True):
     generators: A hash, at the first backward pass, of each global generator that was used since the previous step's.
     rates: The learning rates of each update.
     blank_steps: How many steps on a GPU have ended without a record just before, as when a CUDA graph is replayed.
+    taken: The batches of an external loader, each with the number of its iterator. Empty before release 0.10.
     """
 
     losses: list[float | None] = []
@@ -68,6 +87,7 @@ class StepRecord(msgspec.Struct, omit_defaults=True):
     generators: dict[str, int] = {}
     rates: list[list[float]] = []
     blank_steps: int = 0
+    taken: list[tuple[int, TakenBatch]] = []
 
 
 class Conditions(msgspec.Struct, frozen=True):

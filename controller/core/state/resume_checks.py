@@ -76,7 +76,13 @@ class RoundResume(msgspec.Struct):
     def unconfirmed(self) -> str:
         """Return why the equal losses do not verify the resume, or an empty string."""
         reasons = (f"rank {rank} {each.unconfirmed}" for rank, each in sorted(self.checks.items()) if each.unconfirmed)
-        return next(reasons, "")
+        if reason := next(reasons, ""):
+            return reason
+        checks = self.checks.values()
+        needs_batch = self.has_close_loss and any(check.has_external_loader for check in checks)
+        if needs_batch and not any(check.has_same_batch for check in checks):
+            return "no rank could compare a batch of the external loader, and other batches give a close loss too"
+        return ""
 
     def refusal(self) -> str:
         """Return the error of any rank, because one rank's lost state can show in another rank's loss."""

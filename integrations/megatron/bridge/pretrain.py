@@ -29,6 +29,7 @@ from ..baselines import ConfigBaseline
 from ..blend_cache import watch_blend
 from ..checkpoints.megatron_writer.save_workers import kill_workers, tracking_workers
 from ..checkpoints.origin import current_split, is_evaluation
+from ..checkpoints.resume.external_loader import follow_external_loader
 from ..checkpoints.round_setup import RoundCheckpoints
 from ..commands import SAVE_NOW
 from ..data_order import BUILD_LOADERS, Loaded, check_data_order, first_world_size
@@ -72,6 +73,10 @@ ASYNC_WORKERS = Internals(
 OPTIONAL_INTERNALS = ("_cleanup_after_pretrain_failure", "_tensorboard_logger")
 BLOCKS = ("ft", "nvrx_straggler", "inprocess_restart", "rerun_state_machine", "train", "checkpoint")
 NVLS = "NCCL_NVLS_ENABLE"
+LOADER_REMEDY = (
+    "return one loader with save_state and restore_state, as Bridge's builder for Energon does from Bridge 0.7 on, "
+    "or make the loader skip the consumed samples"
+)
 
 _hidden = Patches()
 """The fields of the configuration that are switched off between the start of `pretrain()` and `_pretrain()`."""
@@ -178,6 +183,8 @@ def _run_resiliently(
             callbacks.register("on_train_start", functools.partial(_skip_steps, round, patches, bridge, checkpoints))
             if checkpoints is not None:
                 bridge.connect(checkpoints, patches)
+                modules = import_module(LOADERS), _module("train")
+                follow_external_loader(patches, round, bridge, checkpoints.load, *modules, remedy=LOADER_REMEDY)
             AfterStep(_module("train"), bridge, progress, checkpoints).connect(patches)
             log_features(blocks, round, checkpoints)
             finalize_config(config)

@@ -133,7 +133,8 @@ def _run_alone(state: Any, call: dict[str, Any]) -> dict[str, Any]:
     changed = [name for name in before | after if before.get(name) != after.get(name)]
     if changed:
         raise LeftTrace(f"the pass has changed {', '.join(changed)}")
-    return {"data_iterator": lenders if is_list else lenders[0]}
+    originals = [None if lender is None else lender.originals() for lender in lenders]
+    return {"data_iterator": originals if is_list else originals[0]}
 
 
 def _run_chunk(call: dict[str, Any], index: int, batches: Iterator[Any] | None) -> None:
@@ -176,7 +177,7 @@ def _run_chunk(call: dict[str, Any], index: int, batches: Iterator[Any] | None) 
 class _Loan(NamedTuple):
     """A batch that the pass has read ahead, with the effects of that read, which belong to the step.
 
-    loaded: What the check of the resume has noted of it.
+    loaded: What the check of the resume has noted of a `DataLoader`. An external loader's batch counts when it is read.
     before, after: The generators from which the read has drawn, as a `DataLoader` does for each epoch.
     """
 
@@ -184,6 +185,25 @@ class _Loan(NamedTuple):
     loaded: object
     before: Streams
     after: Streams
+
+
+class _View:
+    """An iterator that gets its batches from `read`, and has the attributes of the step's own iterator."""
+
+    def __init__(self, batches: Iterator[Any], read: Callable[[], Any]) -> None:
+        vars(self).update(_viewed=batches, _read=read)
+
+    def __iter__(self) -> "_View":
+        return self
+
+    def __next__(self) -> Any:
+        return self._read()
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(object.__getattribute__(self, "_viewed"), name)
+
+    def __setattr__(self, name: str, value: object) -> None:
+        setattr(self._viewed, name, value)
 
 
 class _Lender:
@@ -194,18 +214,20 @@ class _Lender:
         self._loans: deque[_Loan] = deque()
 
     def copies(self) -> Iterator[Any]:
-        while True:
-            before = streams_of(get_random())
-            batch = next(self._batches)
-            after = streams_of(get_random())
-            drawn = {name: after[name] for name in before if digest_of(before[name]) != digest_of(after[name])}
-            self._loans.append(_Loan(batch, current_check().take_loaded(), before, drawn))
-            yield deepcopy(batch)
+        return _View(self._batches, self._lend)
 
-    def __iter__(self) -> "_Lender":
-        return self
+    def originals(self) -> Iterator[Any]:
+        return _View(self._batches, self._hand_over)
 
-    def __next__(self) -> Any:
+    def _lend(self) -> Any:
+        before = streams_of(get_random())
+        batch = next(self._batches)
+        after = streams_of(get_random())
+        drawn = {name: after[name] for name in before if digest_of(before[name]) != digest_of(after[name])}
+        self._loans.append(_Loan(batch, current_check().take_loaded(), before, drawn))
+        return deepcopy(batch)
+
+    def _hand_over(self) -> Any:
         if not self._loans:
             return next(self._batches)
         loan = self._loans.popleft()

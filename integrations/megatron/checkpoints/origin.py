@@ -45,6 +45,13 @@ class BatchSplit(msgspec.Struct, frozen=True):
     micro_batch_size: int
 
 
+class FirstBatches(msgspec.Struct, frozen=True):
+    """The hashes of the first two batches that rank 0 has taken from an external loader, after `step`."""
+
+    step: int
+    hashes: tuple[int, ...]
+
+
 class Origin(msgspec.Struct):
     """How a checkpoint came about. A round's load and saves share one `Origin`.
 
@@ -64,6 +71,7 @@ class Origin(msgspec.Struct):
     nested_model: the result of `nested_model_digest`. Empty before release 0.9.
     data: the result of `data_options`. Empty before release 0.9.
     first_step: the step of the training's first load, such as one from another directory. 0 before release 0.10.
+    first_batches: None without an external loader, and before release 0.10. Only rank 0 knows them.
     """
 
     options: dict[str, Any] = {}
@@ -83,6 +91,7 @@ class Origin(msgspec.Struct):
     nested_model: str = ""
     data: dict[str, str] = {}
     first_step: int = 0
+    first_batches: FirstBatches | None = None
 
     @property
     def is_packed(self) -> bool:

@@ -35,6 +35,7 @@ from ..blend_cache import watch_blend
 from ..checkpoints.collectives import from_rank_zero
 from ..checkpoints.megatron_writer.save_workers import kill_workers, schedule_async_save, tracking_workers
 from ..checkpoints.origin import BatchSplit, current_split, split_of
+from ..checkpoints.resume.external_loader import follow_external_loader
 from ..checkpoints.round_setup import CallCheckpoints, RoundCheckpoints
 from ..commands import LIVE_SETTINGS, SAVE_NOW, declare_limits
 from ..data_order import BUILD_LOADERS, Loaded, check_data_order, first_world_size
@@ -75,6 +76,7 @@ MEGATRON_LM = Internals(
 )
 OPTIONAL_INTERNALS = ("_GLOBAL_TRAIN_STATE", "_TRAIN_START_TIME")
 EVERYWHERE = ("megatron", "__main__")
+LOADER_REMEDY = "make the dataset provider skip args.consumed_train_samples, or load the loader's saved state"
 
 
 def _module(name: str) -> Any:
@@ -231,6 +233,8 @@ class _Pretraining:
         patches.before(_module("training"), "train", skip)
         if checkpoints is not None:
             megatron.connect(checkpoints, patches)
+            training = _module("training")
+            follow_external_loader(patches, round, megatron, checkpoints.load, training, training, remedy=LOADER_REMEDY)
         AfterStep(_module("training"), megatron, progress, checkpoints).connect(patches)
         log_features(blocks, round, checkpoints)
         loaded = _follow_load(patches, config, checkpoints)

@@ -6,6 +6,7 @@ reports_saves: register a callback for saved checkpoints
 new_entry: pretend to be a version of Megatron-LM whose checkpoints have this further entry
 wraps_save: wrap `save_checkpoint`, and write a file of the script's own after it
 moves_load: pretend to be a version whose loop looks `load_checkpoint` up in the module that defines it
+loader: an external loader of external_loader_job.py
 dies_at_end: once, die between the local checkpoint of the last step and the final save
 """
 
@@ -49,6 +50,10 @@ ARGUMENTS = """
 
 
 def datasets(sizes, vp_stage=None):
+    if loader := options.get("loader"):
+        from perdure.tests.integrations.megatron.external_loader_job import stream
+
+        return stream(loader, global_vars.get_train_state().consumed_train_samples), None, None
     data = global_vars.get_run_config().data
     return BlendedMegatronDatasetBuilder(data.dataset_type, sizes, lambda: True, data.dataset).build()
 

@@ -9,6 +9,7 @@
 
 A resume in which a `load_state_dict` has dropped saved tensors is not exact, whatever its steps show. The same holds if
 a rank's hashes of further state differ from the saved ones. If it cannot compare those, the resume is unverified.
+So is a close loss with an external loader of Megatron, unless some rank has compared a batch.
 
 A *retry* discards the round and resumes from the same checkpoint in new processes, because an earlier round may have
 left something behind in the reused ones. If the new processes are right, the job reuses no process again.

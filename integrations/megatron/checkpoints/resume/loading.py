@@ -79,6 +79,11 @@ class CheckpointLoad:
         self._local: _LocalCheckpoints | None = None
 
     @property
+    def origin(self) -> Origin:
+        """The origin of the round's own checkpoints."""
+        return self._origin
+
+    @property
     def source(self) -> str:
         """The value of `load` for `chosen`. For perdure's checkpoint, it names nothing that Megatron could prefer."""
         assert self.chosen is not None

@@ -198,6 +198,16 @@ ASSUMPTIONS = (
         ),
     ),
     Assumption(
+        "The builder returns an external training loader first, in a RerunDataIterator or a list of them. Bridge "
+        "restores only a single loader with restore_state.",
+        ("checkpoints/resume/external_loader.py",),
+        (
+            "megatron.bridge.data.loaders:build_train_valid_test_data_iterators",
+            f"{LM}.training:build_train_valid_test_data_iterators",
+            f"{BRIDGE}.checkpointing:maybe_load_dataloader_state",
+        ),
+    ),
+    Assumption(
         "These functions release what a round has left in Megatron's global variables.",
         ("resets.py",),
         (f"{BRIDGE}.initialize:destroy_global_state", f"{LM}.global_vars:destroy_global_vars"),

@@ -389,3 +389,20 @@ def test_no_equal_loss_verifies_a_resume_whose_state_one_rank_cannot_confirm(com
     core.compare(1, "no_record", unconfirmed="lacks amaxes")
     assert core.results == [result]
     assert ("rank 1 lacks amaxes" in core.logged("resume_check")[0]) == (result == "unverified")
+
+
+@pytest.mark.parametrize(
+    ("comparison", "is_external", "has_same_batch", "result"),
+    [
+        ("close_loss", True, False, "unverified"),
+        ("close_loss", True, True, "verified"),
+        ("same_loss", True, False, "verified"),
+        ("close_loss", False, False, "verified"),
+    ],
+)
+def test_a_close_loss_needs_a_batch_of_an_external_loader_on_some_rank(comparison, is_external, has_same_batch, result):
+    core = Resumed()
+    core.compare(1, comparison, has_external_loader=is_external)
+    core.compare(0, "same_inputs", has_external_loader=is_external, has_same_batch=has_same_batch)
+    assert core.results == [result]
+    assert ("no rank could compare a batch" in core.logged("resume_check")[0]) == (result == "unverified")
