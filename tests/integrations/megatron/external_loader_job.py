@@ -24,6 +24,7 @@ from megatron.bridge.data.base import DatasetProvider
 
 LENGTH = 16
 usual_configuration = tiny_bridge.configuration
+usual_step = tiny_bridge.forward_step
 
 
 def batch_of(numbers):
@@ -90,12 +91,15 @@ def energon_loaders(context):
 @dataclass(kw_only=True)
 class Provider(DatasetProvider):
     loader: str
+    chunks: int | None
     seq_length: int = LENGTH
     skip_getting_attention_mask_from_dataset: bool = False
 
     def build_datasets(self, context):
         if self.loader == "energon":
             return energon_loaders(context)
+        if self.chunks:
+            return [self.stream() for _ in range(self.chunks)], None, None
         return self.stream(), None, None
 
     def stream(self):
@@ -111,14 +115,23 @@ class Position(tiny_bridge.Callback):
 
 def configuration(blocks):
     config = usual_configuration(blocks)
-    config.dataset = Provider(loader=loader, dataloader_type="external", num_workers=0, persistent_workers=False)
+    chunks = config.model.virtual_pipeline_model_parallel_size
+    config.dataset = Provider(
+        loader=loader, chunks=chunks, dataloader_type="external", num_workers=0, persistent_workers=False
+    )
     config.train.micro_batch_size = 2
     config.validation.eval_iters = 0
     return config
+
+
+def forward_step(state, data_iterator, model):
+    assert hasattr(data_iterator, "iterable")
+    return usual_step(state, data_iterator, model)
 
 
 if __name__ == "__main__":
     options = json.loads(sys.argv[1])
     loader = options.pop("loader")
     tiny_bridge.configuration = configuration
+    tiny_bridge.forward_step = forward_step
     tiny_bridge.main(options, [Position()])

@@ -13,9 +13,10 @@ from perdure.integrations.megatron.checkpoints.resume import external_loader
 from perdure.integrations.megatron.checkpoints.resume.external_loader import StartWatch, follow_external_loader
 from perdure.protocol.patching.patches import Patches
 
+from ...mentions import Mentions
 from ...suites import in_release
 from . import lm_jobs
-from .jobs import BRIDGES, DEADLINE_S, IN_PROCESS, TWO_STAGES, options, resumed_from
+from .jobs import BRIDGES, DEADLINE_S, IN_PROCESS, TWO_STAGES, logged, options, resumed_from
 
 in_bridge_group = pytest.mark.xdist_group("bridge")
 release = pytest.mark.release
@@ -139,12 +140,11 @@ def test_only_an_external_loader_without_restore_state_must_find_its_position(fo
 # ---- jobs -------------------------------------------------------------------------------------------------------
 
 
-def run(pretrain, loader, faults=(), *, nproc=1, old=False, settings=None, **blocks):
-    """Train for four of eight steps, with a checkpoint after every second one."""
-    blocks["train"] = {"train_iters": 8, "exit_interval": 4}
-    blocks["checkpoint"] = {"save_interval": 2, "async_save": False} | blocks.get("checkpoint", {})
+def run(pretrain, loader, faults=(), *, nproc=1, old=False, stop=None, warms_up=False, **blocks):
+    blocks["train"] = {"train_iters": 8, "exit_interval": stop}
+    blocks["checkpoint"] = {"save_interval": 4, "async_save": False} | blocks.get("checkpoint", {})
     given = options("dp", faults, **blocks) | {"loader": loader}
-    job = pretrain(given, nproc=nproc, old=old, script="external_loader_job.py", **settings or {})
+    job = pretrain(given, nproc=nproc, old=old, script="external_loader_job.py", warm_up_stages=warms_up)
     assert job.wait_end(DEADLINE_S) == 0, job.output()[-6000:]
     return job
 
@@ -159,10 +159,12 @@ def findings(job):
 STOPPED = [("unverified", "no_record")]
 OTHER_BATCH = [("not_exact", "other_batch")]
 VERIFIED = [("verified", "same_loss")]
-KILL = ["kill:0:4"]
+KILL = ["kill:0:8"]
+"""By then, a thread has written the records of the steps after the checkpoint of step 4."""
 
 
 @pytest.mark.fault
+@pytest.mark.not_exact
 @in_bridge_group
 @pytest.mark.parametrize(
     ("loader", "old", "blocks"),
@@ -175,9 +177,9 @@ KILL = ["kill:0:4"]
     ],
 )  # fmt: skip
 def test_a_loader_that_starts_over_is_reported_after_a_stop_and_after_a_fault(pretrain, loader, old, blocks):
-    assert findings(run(pretrain, loader, old=old, **blocks)) == (1, 0, [])
-    job = run(pretrain, loader, ["kill:0:8"], old=old, **blocks)
-    assert resumed_from(job) == [0, 4, 6]
+    assert findings(run(pretrain, loader, old=old, stop=2, **blocks)) == (1, 0, [])
+    job = run(pretrain, loader, KILL, old=old, **blocks)
+    assert resumed_from(job) == [0, 2, 4]
     assert findings(job) == (1, 2, STOPPED + OTHER_BATCH)
 
 
@@ -192,6 +194,17 @@ def test_a_loader_that_finds_its_own_position_is_verified(pretrain, loader, npro
 @pytest.mark.fault
 @in_bridge_group
 @release
+def test_a_warm_up_of_virtual_stages_keeps_their_batches_and_the_iterators_attributes(pretrain):
+    model = TWO_STAGES | {"num_layers": 4, "virtual_pipeline_model_parallel_size": 2}
+    job = run(pretrain, "positioned", KILL, nproc=2, warms_up=True, model=model)
+    assert logged(job, "stage_warm_up") == [Mentions("have warmed up")]
+    assert findings(job) == (1, 0, VERIFIED)
+
+
+@pytest.mark.fault
+@pytest.mark.not_exact
+@in_bridge_group
+@release
 def test_a_reused_process_and_a_local_checkpoint_know_the_first_batch(pretrain):
     local = {"non_persistent_ckpt_type": "local", "non_persistent_local_ckpt_dir": "local"}
     local |= {"non_persistent_save_interval": 1, "save_interval": 8}
@@ -202,9 +215,13 @@ def test_a_reused_process_and_a_local_checkpoint_know_the_first_batch(pretrain):
 @pytest.mark.fault
 @in_bridge_group
 @pytest.mark.parametrize(
-    ("loader", "expected"), [("generator", (1, 1, OTHER_BATCH)), in_release("positioned", (1, 0, VERIFIED))]
+    ("loader", "expected"),
+    [
+        pytest.param("generator", (1, 1, OTHER_BATCH), marks=pytest.mark.not_exact),
+        in_release("positioned", (1, 0, VERIFIED)),
+    ],
 )
 def test_megatron_lm(pretrain, loader, expected):
-    arguments = "--save checkpoints --load checkpoints --save-interval 2 --train-iters 4 --dataloader-type external"
+    arguments = "--save checkpoints --load checkpoints --save-interval 4 --train-iters 8 --dataloader-type external"
     given = {"arguments": f"{arguments} --eval-iters 0", "loader": loader, "faults": KILL}
     assert findings(lm_jobs.run(pretrain, given, nproc=1)) == expected
