@@ -190,6 +190,9 @@ class _Loan(NamedTuple):
 class _View:
     """An iterator that gets its batches from `read`, and has the attributes of the step's own iterator."""
 
+    _viewed: Iterator[Any]
+    _read: Callable[[], Any]
+
     def __init__(self, batches: Iterator[Any], read: Callable[[], Any]) -> None:
         vars(self).update(_viewed=batches, _read=read)
 
@@ -200,7 +203,7 @@ class _View:
         return self._read()
 
     def __getattr__(self, name: str) -> Any:
-        return getattr(object.__getattribute__(self, "_viewed"), name)
+        return getattr(vars(self).get("_viewed"), name)
 
     def __setattr__(self, name: str, value: object) -> None:
         setattr(self._viewed, name, value)
