@@ -118,12 +118,12 @@ def _standby_support(config: Config, callbacks: Any) -> StandbySupport:
 
 def _restores_loader(config: Any) -> bool:
     """Whether Bridge writes the state of an external loader, and reads it from the same directory."""
-    if not has_external_loader(config) or not config.checkpoint.save or not hasattr(import_module(SETUP), LOAD_LOADER):
+    if not has_external_loader(config) or not hasattr(import_module(SETUP), LOAD_LOADER):
         return False
-    default = os.path.join(config.checkpoint.save, "energon")
+    default = os.path.join(config.checkpoint.save or "", "energon")  # the launcher may still set `save`
     given = (getattr(config.dataset, name, None) for name in ("dataloader_save", "dataloader_load"))
     written, read = (default if path is None else path for path in given)
-    return bool(written) and is_same_directory(written, read)
+    return is_same_directory(written, read)
 
 
 def _save_callback(callbacks: Any) -> str | None:
@@ -183,7 +183,10 @@ class Bridge(Framework):
 
     @property
     def restores_loader(self) -> bool:
-        return _restores_loader(self.config)
+        config: Any = self.config
+        if not _restores_loader(config):
+            return False
+        return bool(config.checkpoint.save or getattr(config.dataset, "dataloader_save", None))
 
     def option(self, name: str, value: object = None) -> str:
         if value is None:

@@ -98,7 +98,7 @@ def test_a_state_is_right_before_every_worker_has_delivered(plain):
 def test_a_standby_checkpoint_and_a_save_in_the_first_step_after_a_resume_are_exact(
     pretrain, assert_like_plain, blocks, old
 ):
-    faults = ("raise:0:9", "raise:0:10", "raise:0:11")
+    faults = ("raise:0:9", "kill:0:10", "raise:0:11")
     given = energon_options("dp", faults, steps=14, checkpoint=RARE | {"save_interval": 10}, **blocks)
     job = run(pretrain, given, standby_interval=1, old=old)
     assert resumed_from(job) == [0, 8, 9, 10]
@@ -111,23 +111,22 @@ def test_a_local_checkpoint_without_the_loaders_state_is_not_used(pretrain, asse
     given = energon_options("dp", ["kill_in_loader_save:1:6"], steps=8, replicas=2, checkpoint=LOCAL)
     job = run(pretrain, given, **{name: value for name, value in WITH_SPARE.items() if name != "replication"})
     assert resumed_from(job) == [0, 3]
-    assert logged(job, "struck") == [Mentions("step 6")]
-    assert "data loader is missing" in job.output()
-    assert not job.log("bad_node")
+    assert logged(job, "struck") == [Mentions("step 6", "data loader is missing")]
+    assert not job.log("suspect")
     assert_like_plain(job, nproc=2, steps=8, replicas=2)
 
 
-@release
 @pytest.mark.parametrize(
     ("hides_state", "settings", "advice"),
     [
         (False, {}, "add --standby-interval auto"),
-        (True, {}, "lacks save_state or restore_state"),
-        (True, {"standby_interval": 1}, "lacks save_state or restore_state"),
+        pytest.param(True, {}, "lacks save_state or restore_state", marks=release),
+        pytest.param(True, {"replication": 1, "nodes": ("n0", "n1")}, "lacks save_state", marks=release),
     ],
 )
 def test_without_a_request_or_a_state_there_are_no_standby_checkpoints(pretrain, hides_state, settings, advice):
-    given = energon_options("dp", ["raise:0:3"], steps=3, dataset={"hides_state": hides_state})
+    replicas = len(settings.get("nodes", ["n0"]))
+    given = energon_options("dp", ["raise:0:3"], steps=3, replicas=replicas, dataset={"hides_state": hides_state})
     job = run(pretrain, given, **settings)
     assert resumed_from(job) == [0, 0]
     assert logged(job, "at_risk")[0] == Mentions(advice)

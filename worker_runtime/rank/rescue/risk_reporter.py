@@ -108,7 +108,8 @@ class RiskReporter:
         self.has_own_checkpoints = True
         self._framework_protection = Protection(durable_steps=steps, has_local_tier=has_local_tier)
         if self._rank == 0:
-            self.note_gap(Gap.OWN_CHECKPOINTS, cause)
+            self._gaps[Gap.OWN_CHECKPOINTS] = cause
+            self._report()  # the advice may have changed, even if the cause has not
 
     @RISK_REPORT.tolerant()
     def note_advice(self, advice: str | None) -> None:
