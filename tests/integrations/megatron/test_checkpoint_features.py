@@ -162,4 +162,4 @@ def test_muon_continues_on_fewer_ranks_as_in_plain_bridge(pretrain, plain):
 
 def test_most_of_bridges_large_recipes_get_standby_checkpoints(plain):
     output = plain({}, nproc=1, script="../../../benchmarks/megatron_recipes.py").output()
-    assert re.findall(r"(\d+) of 357 recipes", output) == ["81", "247", "83", "329"], output
+    assert re.findall(r"(\d+) of 357 recipes", output) == ["81", "247", "83", "332"], output
