@@ -81,6 +81,10 @@ class ErrorOrigin(str, Enum):
     """A file cannot be written, as on a full disk."""
     AFTER_TRAINING = "after_training"
     """The part of the script that follows the last step."""
+    DATA_SETUP = "data_setup"
+    """A framework builds its data sets, for which it takes nothing from a checkpoint but its counters."""
+    END_OF_DATA = "end_of_data"
+    """A framework has steps left, but no samples."""
 
 
 class DeviceError(str, Enum):

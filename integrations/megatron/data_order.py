@@ -47,6 +47,10 @@ class Loaded(NamedTuple):
     current: BatchSplit
     recorded: BatchSplit | None = None
 
+    @property
+    def is_finished(self) -> bool:
+        return self.last_step is not None and self.step >= self.last_step
+
 
 def first_world_size() -> int:
     """Return the WORLD_SIZE with which the job's processes start, if the script has not had a round yet."""
@@ -68,7 +72,7 @@ def check_data_order(
     def build_and_check(original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         loaders = original(*args, **kwargs)
         facts = loaded()
-        if facts.step not in (0, facts.last_step) and loaders[0] is not None:
+        if facts.step and not facts.is_finished and loaders[0] is not None:
             origin = _loaded_origin(round, facts)
             _check(loaders[0], _saved_split(round, facts, origin, first_size), facts.current)
             if origin is not None:

@@ -10,6 +10,9 @@ from ...protocol.user_code import is_user_frame
 
 _LOADER_FILE = re.compile("/torch/utils/data/|/torchdata/|/worker_runtime/training/data/")
 
+_NOTED = "perdure_origin"
+"""The attribute of an exception whose origin an adapter knows."""
+
 _MEMORY_TYPES = frozenset({"MemoryError", "OutOfMemoryError"})
 
 _WRITE_TEXT = re.compile(
@@ -56,8 +59,21 @@ def worker_error_in(message: str) -> WorkerError | None:
     return WorkerError(name, last_traceback[last_line.end() :].rstrip(), place)
 
 
+def note_end_of_data(error: BaseException) -> None:
+    """Give `error` the origin `END_OF_DATA`."""
+    vars(error)[_NOTED] = ErrorOrigin.END_OF_DATA
+
+
+def note_data_setup_error(error: BaseException) -> None:
+    """Give `error` the origin `DATA_SETUP`, unless it shows another one."""
+    vars(error)[_NOTED] = ErrorOrigin.DATA_SETUP
+
+
 def origin_of(errors: Sequence[BaseException], message: str) -> ErrorOrigin | None:
     """Return the origin of a failure, if it is known. errors: the exception and its causes."""
+    noted = [vars(error).get(_NOTED) for error in errors]
+    if ErrorOrigin.END_OF_DATA in noted:
+        return ErrorOrigin.END_OF_DATA
     if _WRITE_TEXT.search(message):
         return ErrorOrigin.WRITE
     for error in errors:
@@ -68,4 +84,6 @@ def origin_of(errors: Sequence[BaseException], message: str) -> ErrorOrigin | No
             return ErrorOrigin.MEMORY
     if MEMORY_TEXT.search(message):
         return ErrorOrigin.MEMORY
+    if ErrorOrigin.DATA_SETUP in noted:
+        return ErrorOrigin.DATA_SETUP
     return None

@@ -8,6 +8,7 @@ from ...protocol.skips import OWN_STEPS_LIMIT, Experiment, Skip, SkipOptions, is
 from ..identity.output_directory import is_placeholder, note_training, refusal_in
 from ..identity.record import current as current_run
 from ..rank.entry import Caller, restartable, run_in_rounds
+from ..rank.error_origin import note_data_setup_error, note_end_of_data
 from ..rank.failure import is_device_failure, is_peer_error
 from ..rank.round import (
     cycle_of,
@@ -48,6 +49,8 @@ __all__ = [
     "is_peer_error",
     "is_placeholder",
     "limit_passes",
+    "note_data_setup_error",
+    "note_end_of_data",
     "note_pass",
     "note_steps_begin",
     "note_training",

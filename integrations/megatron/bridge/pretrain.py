@@ -33,6 +33,7 @@ from ..checkpoints.resume.external_loader import follow_external_loader
 from ..checkpoints.round_setup import RoundCheckpoints
 from ..commands import SAVE_NOW
 from ..data_order import BUILD_LOADERS, Loaded, check_data_order, first_world_size
+from ..end_of_data import watch_end_of_data
 from ..features import log_features
 from ..log_files import guard_progress_log
 from ..overrides import complete_overrides
@@ -179,6 +180,7 @@ def _run_resiliently(
             if not is_evaluation(config):
                 loaded = functools.partial(_loaded, bridge)
                 check_data_order(patches, import_module(LOADERS), round, config, first_size, loaded)
+            watch_end_of_data(patches, import_module(LOADERS), bridge)
             checkpoints = call_checkpoints.begin_round(round, bridge)
             callbacks.register("on_train_start", functools.partial(_skip_steps, round, patches, bridge, checkpoints))
             if checkpoints is not None:

@@ -39,6 +39,7 @@ from ..checkpoints.resume.external_loader import follow_external_loader
 from ..checkpoints.round_setup import CallCheckpoints, RoundCheckpoints
 from ..commands import LIVE_SETTINGS, SAVE_NOW, declare_limits
 from ..data_order import BUILD_LOADERS, Loaded, check_data_order, first_world_size
+from ..end_of_data import watch_end_of_data
 from ..features import log_features
 from ..log_files import guard_progress_log
 from ..progress import EVAL_HOOKS, SAVE_HOOKS, SIGNAL_HANDLER, STEP_HOOKS, LoopProgress, refuse_nesting
@@ -237,6 +238,7 @@ class _Pretraining:
             follow_external_loader(patches, round, megatron, checkpoints.load, training, training, remedy=LOADER_REMEDY)
         AfterStep(_module("training"), megatron, progress, checkpoints).connect(patches)
         log_features(blocks, round, checkpoints)
+        watch_end_of_data(patches, _module("training"), megatron)
         loaded = _follow_load(patches, config, checkpoints)
         check_data_order(patches, _module("training"), round, config, self._first_size, loaded)
 

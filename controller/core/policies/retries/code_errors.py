@@ -22,6 +22,8 @@ _DATA_DEPENDENT = frozenset({"TypeError", "AttributeError"})
 def is_code_error(job: JobState, blame: RootCause) -> bool:
     """Whether the round has ended with an error that neither waiting nor another node can cure."""
     cause = blame.cause.fault
+    if cause.origin is ErrorOrigin.END_OF_DATA:
+        return True
     if cause.error not in _DATA_DEPENDENT:
         return is_bug(cause, repeated=False)
     alike = [report for report in blame.companions if report.fault.signature == cause.signature]

@@ -10,7 +10,7 @@ order of their row, and the job ends (`giving_up.py`) when none is left.
 | A few nodes report it | New processes; each sits out one round (`sit_outs.py`) | Without at most two |
 | All report it, or all only wait | New processes; restarts that are spread over 15 minutes | Yes |
 | *Perhaps the program*, for all other failures: | | |
-| An error in the code (`code_errors.py`) | One retry, in new processes | No |
+| An error in the code, or the end of the data (`code_errors.py`) | One retry, in new processes | No |
 | A proven deadlock (`bad_steps.py`) | One retry; without Megatron, a hot spare | No |
 | A checkpoint cannot be read | New processes; another checkpoint (`saves/trust/quarantine.py`) | No |
 | One node or slot always fails | New processes; a hot spare; then as in the next row | If the node may be the cause |
@@ -28,7 +28,7 @@ second. So a remedy that blames something also waits until the failure has laste
 from collections.abc import Callable
 from typing import NamedTuple
 
-from .....protocol.faults import Fault, FaultKind
+from .....protocol.faults import ErrorOrigin, Fault, FaultKind
 from .....protocol.host.text import counted
 from .....protocol.log_events.faults import RestartModeEvent
 from ...saves.trust import quarantine
@@ -265,7 +265,11 @@ def _retry_in_new_processes(job: JobState, blame: RootCause) -> bool:
     if giving_up.end_if_out_of_restarts(job, blame):
         return True
     job.budget.recovery.renew_after(job.round.index)
-    text = f"{blame.cause.fault.error} points to an error in the code: retrying once, in new processes"
+    cause = blame.cause.fault
+    problem = "an error in the code"
+    if cause.origin is ErrorOrigin.END_OF_DATA:
+        problem = "the end of the data"
+    text = f"{cause.error} points to {problem}: retrying once, in new processes"
     job.log(RestartModeEvent(text, level="warning"))
     return False
 

@@ -7,7 +7,7 @@
    An error in the code, of a file or of a loader, a lack of memory and an error after the training count only if they
    first occurred after that checkpoint was restored. Otherwise, repeated steps would only lead to the same error.
    A failed write of the script never counts, because a disk can fill up at any time. Nor does a failure of the
-   infrastructure (`policies/retries/infrastructure.py`).
+   infrastructure (`policies/retries/infrastructure.py`), or a framework's data that has ended or cannot be built.
 2. A quarantine is an experiment, so it needs another tier or checkpoint to try. It is confirmed when the job gets
    further than before. Until then the checkpoint is not deleted, and the quarantine is lifted if the failure recurs
    without the checkpoint or the job fails for good. A quarantine is not stored, so a later attempt judges for itself.
@@ -40,6 +40,7 @@ from ..choose import fallbacks
 
 _STATE_FAULTS = frozenset({FaultKind.EXCEPTION, FaultKind.EXIT, FaultKind.HEALTH_CHECK})
 _CRASHES = frozenset({signal.SIGSEGV, signal.SIGBUS, signal.SIGABRT, signal.SIGFPE, signal.SIGILL})
+_NEVER_FROM_STATE = frozenset({ErrorOrigin.WRITE, ErrorOrigin.DATA_SETUP, ErrorOrigin.END_OF_DATA})
 
 RESTORE_ERROR = "RestoreError"
 
@@ -94,7 +95,7 @@ def is_suspect(job: JobState, cause: Fault) -> bool:
     round = job.round
     if not follows_restore(round, cause) or not may_come_from_state(cause) or predates_restore(job, cause):
         return False
-    if cause.origin is ErrorOrigin.WRITE and cause.error != RESTORE_ERROR:
+    if cause.origin in _NEVER_FROM_STATE and cause.error != RESTORE_ERROR:
         return False
     if cause.error == RESTORE_ERROR and (round.faults.lost_agents or round.checkpoints.saved_step >= 0):
         return False  # the shards may have been on the lost nodes, or the script was reading another checkpoint

@@ -208,6 +208,14 @@ ASSUMPTIONS = (
         ),
     ),
     Assumption(
+        "Only this sampler refuses a data set that is used up, and it keeps its position to itself.",
+        ("end_of_data.py",),
+        (
+            "megatron.bridge.data.samplers:MegatronPretrainingSampler",
+            f"{LM}.datasets.data_samplers:MegatronPretrainingSampler",
+        ),
+    ),
+    Assumption(
         "These functions release what a round has left in Megatron's global variables.",
         ("resets.py",),
         (f"{BRIDGE}.initialize:destroy_global_state", f"{LM}.global_vars:destroy_global_vars"),

@@ -144,3 +144,17 @@ def test_a_disk_that_fills_up_after_a_restore_blames_no_checkpoint(error):
     core = trained(earlier=(60, 80))
     assert set(fail_to_the_end(core, 95, error, origin=ErrorOrigin.WRITE)) == {(80, "durable")}
     assert core.logged("struck") == []
+
+
+@pytest.mark.parametrize("error", ["AssertionError", "StopIteration"])
+def test_the_end_of_the_data_gets_one_retry_and_blames_no_checkpoint(error):
+    core = trained(earlier=(60, 80))
+    assert fail_to_the_end(core, -1, error, origin=ErrorOrigin.END_OF_DATA) == [(80, "durable")] * 2
+    assert (core.ending[0], core.logged("struck")) == (ExitCode.NO_PROGRESS, [])
+
+
+def test_data_that_cannot_be_built_is_retried_and_blames_no_checkpoint():
+    core = trained(earlier=(60, 80))
+    resumes = fail_to_the_end(core, -1, "IndexError", origin=ErrorOrigin.DATA_SETUP)
+    assert len(resumes) > 2
+    assert (set(resumes), core.logged("struck")) == ({(80, "durable")}, [])
