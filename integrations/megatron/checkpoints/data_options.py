@@ -5,15 +5,29 @@ Megatron saves only its count of consumed samples. With other options, that coun
 
 import hashlib
 import json
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
+from dataclasses import fields, is_dataclass
 from pathlib import Path
 from typing import Any, cast
 
 from ..protocols import Config
 
-_DIGESTS = {"blend": "the blend has other datasets", "weights": "the blend has other weights"}
+_DIGESTS = {
+    "blend": "the blend has other datasets",
+    "weights": "the blend has other weights",
+    "source": "the dataset has another source",
+}
 _VALUES = {"split": "the split", "seed": "the seed", "seq_length": "the sequence length"}
+_SOURCE_FIELDS = ("hf_dataset", "source", "source_weights", "dataset_name", "dataset_subset", "maker_name")
+"""The fields that select a fine-tuning's data from Hugging Face. The last three are those of Bridge before 0.6."""
+_ACCESS_OPTIONS = frozenset(
+    {
+        "token", "use_auth_token", "storage_options", "download_config", "download_mode", "cache_dir", "num_proc",
+        "keep_in_memory", "trust_remote_code", "verification_mode",
+    }
+)  # fmt: skip
+"""The arguments of `datasets.load_dataset` that select no data. Credentials among them stay out of the digest too."""
 
 
 def data_options(config: Config) -> dict[str, str]:
@@ -23,17 +37,20 @@ def data_options(config: Config) -> dict[str, str]:
     seed = _first_value(dataset, "random_seed", "seed")
     if seed is None:
         seed = _first_value(getattr(config, "rng", None), "seed")
-    return {
+    options = {
         "blend": _digest(paths),
         "weights": _digest(weights),
         "split": str(_first_value(dataset, "split")),
         "seed": str(seed),
         "seq_length": str(_first_value(dataset, "seq_length", "sequence_length")),
     }
+    if source := _source(dataset):
+        options["source"] = _digest(source)
+    return options
 
 
 def changes_of_data(saved: Mapping[str, str], current: Mapping[str, str]) -> list[str]:
-    """Describe each difference between two results of `data_options`. Releases before 0.9 have saved none."""
+    """Describe each difference between two results of `data_options`. Earlier releases have saved fewer, or none."""
     changed = [name for name in current if name in saved and saved[name] != current[name]]
     if "blend" in changed and "weights" in changed:  # other datasets nearly always come with other weights
         changed.remove("weights")
@@ -56,6 +73,31 @@ def _training_blend(dataset: object) -> object:
         if path := _first_value(dataset, "per_split_data_args_path"):
             return json.loads(Path(path).read_text())["train"]
     return _first_value(dataset, "blend", "data_path", "train_data_path", "dataset_root")
+
+
+def _source(dataset: object) -> list[str]:
+    """Describe the training data of a fine-tuning that has a manifest, or a source on Hugging Face."""
+    # If the manifest is unreadable, Bridge reports it.
+    with suppress(OSError, ValueError, KeyError, TypeError):
+        if path := _first_value(dataset, "per_split_data_source_manifest_path"):
+            paths, weights = _paths_and_weights(json.loads(Path(path).read_bytes())["train"])
+            return paths + weights
+    return list(_settings({name: getattr(dataset, name, None) for name in _SOURCE_FIELDS}))
+
+
+def _settings(value: object, name: str = "") -> Iterator[str]:
+    """Yield the plain values inside `value` with their names. Other objects may print differently in each process."""
+    if is_dataclass(value):  # Bridge converts a mapping to that class
+        value = {field.name: getattr(value, field.name, None) for field in fields(value)}
+    if isinstance(value, str | int | float | Path):
+        yield f"{name}={value}"
+    elif isinstance(value, Mapping):
+        items = {str(key): item for key, item in cast(Mapping[object, object], value).items()}
+        for key in sorted(items.keys() - _ACCESS_OPTIONS):
+            yield from _settings(items[key], f"{name}.{key}")
+    elif isinstance(value, Sequence):
+        for item in cast(Sequence[object], value):
+            yield from _settings(item, name)
 
 
 def _paths_and_weights(blend: object) -> tuple[list[str], list[str]]:

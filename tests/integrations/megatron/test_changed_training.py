@@ -1,6 +1,8 @@
 """A later job with other data gets a warning, and one with another model does not resume a finished experiment."""
 
 import json
+from dataclasses import dataclass
+from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
@@ -61,6 +63,50 @@ def test_a_blend_in_a_file_counts_by_its_content(tmp_path):
     assert options_of(blend=None, per_split_data_args_path=str(path)) == options_of()
     path.unlink()
     assert options_of(blend=None, data_args_path=str(path)) != options_of()
+
+
+@dataclass
+class Source:
+    path_or_dataset: str = "json"
+    split: str | None = None
+    load_kwargs: dict | None = None
+
+
+def fine_tuning(**fields):
+    return options_of(blend=None, **fields)
+
+
+@pytest.mark.parametrize("field", ["hf_dataset", "source"])
+@pytest.mark.parametrize(
+    "other",
+    [
+        Source("csv", load_kwargs={"data_files": ["a"]}),
+        Source(split="train[:10]", load_kwargs={"data_files": ["a"]}),
+        Source(load_kwargs={"data_files": ["b"]}),
+        [Source(load_kwargs={"data_files": ["a"]}), Source("csv")],
+    ],
+)
+def test_another_source_of_a_fine_tuning_is_named(field, other):
+    saved = fine_tuning(**{field: Source(load_kwargs={"data_files": ["a"]})})
+    assert changes_of_data(saved, fine_tuning(**{field: other})) == ["the dataset has another source"]
+
+
+def test_a_source_counts_without_its_credentials_and_its_form():
+    first = Source(load_kwargs={"data_files": "a", "revision": "1", "token": "secret", "features": object()})
+    arguments = {"features": object(), "revision": "1", "data_files": [Path("a")], "cache_dir": "/job2"}
+    assert fine_tuning(source=first) == fine_tuning(source={"load_kwargs": arguments, "path_or_dataset": "json"})
+
+
+def test_a_manifest_counts_by_its_training_entry(tmp_path):
+    def with_manifest(name, **splits):
+        (tmp_path / name).write_text(json.dumps(splits))
+        return fine_tuning(per_split_data_source_manifest_path=tmp_path / name)
+
+    saved = with_manifest("first", train="1 a 3 b", valid="c")
+    assert with_manifest("second", train=[1, "a", 3, "b"], valid="d") == saved
+    for train in ("1 a 3 c", "3 a 1 b"):
+        assert changes_of_data(saved, with_manifest("first", train=train)) == ["the dataset has another source"]
+    assert changes_of_data(fine_tuning(), saved) == [], "0.9.0 has recorded no source"
 
 
 def test_a_checkpoint_of_an_earlier_release_shows_no_change():
