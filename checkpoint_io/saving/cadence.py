@@ -195,6 +195,11 @@ class LocalCadence(Cadence):
         """Whether the writes wait until the delay of standby checkpoints is known."""
 
     @property
+    def is_provisional(self) -> bool:
+        """Whether the intervals only serve the first measurements."""
+        return not self._has_interval
+
+    @property
     def _knows_cost(self) -> bool:
         return self._measurements.stall_s(CopyKind.LOCAL) > 0
 

@@ -126,6 +126,12 @@ class Schedule:
         """The current interval in steps of each tier that has an automatic one. Only rank 0 chooses them."""
         return {tier: steps for tier, due_steps in self._due_steps.items() if (steps := due_steps.interval)}
 
+    @property
+    def is_local_interval_provisional(self) -> bool:
+        """See `LocalCadence.is_provisional`. Only rank 0 knows that."""
+        cadence = self._cadences.get(Tier.LOCAL)
+        return isinstance(cadence, LocalCadence) and cadence.is_provisional
+
     def postpone(self, step: int) -> None:
         self._postponed = {step + 1: self.tiers(step)}
 

@@ -4,6 +4,9 @@ from enum import StrEnum
 
 import msgspec
 
+MOST_PROVISIONAL_STEPS = 60
+"""After this many steps of a round, its intervals count as known. Their measurement usually needs far fewer."""
+
 
 class ReplicaReach(StrEnum):
     """Where the least protected rank of a round has a data-parallel replica."""
@@ -49,6 +52,7 @@ class Protection(msgspec.Struct, frozen=True, omit_defaults=True):
     advice: An adapter's remedy for a failed process that loses a whole interval of the durable tier.
     blocking_features: The features whose kernels wait for other ranks outside NCCL's collectives. No abort releases
         such a kernel, so a rank that survives a fault may be unable to save.
+    is_provisional: The automatic local interval, and that of the standby checkpoints with it, is still being measured.
     """
 
     replicas: ReplicaReach = ReplicaReach.NONE
@@ -60,6 +64,7 @@ class Protection(msgspec.Struct, frozen=True, omit_defaults=True):
     stride: int = 1
     advice: str | None = None
     blocking_features: tuple[str, ...] = ()
+    is_provisional: bool = False
 
 
 class RiskReport(msgspec.Struct, frozen=True, tag="risk", omit_defaults=True):

@@ -256,6 +256,9 @@ class Checkpoints:
     def automatic_intervals(self) -> dict[Tier, int]:
         return self.current.saver.pipeline.schedule.automatic_intervals
 
+    def is_local_interval_provisional(self) -> bool:
+        return self.current.saver.pipeline.schedule.is_local_interval_provisional
+
     def has_saved(self, step: int) -> bool:
         return step >= 0 and step == self._saved_step
 

@@ -119,6 +119,16 @@ class Situation(msgspec.Struct, frozen=True):
     lacks_tier: bool = False
 
 
+class HeldLine(msgspec.Struct, frozen=True):
+    """The job's first line, while it waits for the automatic intervals. since: when it began to wait."""
+
+    text: str
+    level: str
+    process_steps: int | None
+    node_steps: int | None
+    since: float
+
+
 class RiskState(msgspec.Struct):
     """The reports, and what outlasts their round."""
 
@@ -129,6 +139,7 @@ class RiskState(msgspec.Struct):
     """The situations that have had their line."""
     logged_steps: tuple[int | None, int | None] = (None, None)
     """The figures of the latest line, for a process and for a node."""
+    held: HeldLine | None = None
     repeats: int = 0
     """How many lines have only updated those figures."""
     reviewed: tuple[int, ...] = ()

@@ -3,6 +3,7 @@
 import pytest
 
 from ...mentions import Mentions
+from ...suites import in_release
 from .jobs import options, resumed_from, weights
 from .test_checkpoint_features import needing
 from .test_standbys_with_megatrons_writer import run_features
@@ -24,6 +25,17 @@ def test_a_kill_loses_no_more_than_the_stated_risk(pretrain, undisturbed):
     assert resumed_from(job)[1] >= 5, "the first steps are all copied"
     assert not job.log("lost_work")
     assert weights(job) == undisturbed(train=TRAIN)
+
+
+@pytest.mark.parametrize("is_perdures_writer", [True, in_release(False)])
+def test_the_first_stated_risk_follows_the_measurements(pretrain, is_perdures_writer):
+    given = options(
+        "dp", train={"train_iters": 45}, checkpoint=CHECKPOINT | {"fully_parallel_save": is_perdures_writer}
+    )
+    job = run(pretrain, given, nproc=1, standby_interval="auto")
+    texts = [line["text"] for line in job.log()]
+    chosen = lines(job, "non_persistent_save_interval: 1 ->")[0]
+    assert texts.index(chosen) < texts.index(job.log("at_risk")[0]["text"])
 
 
 def test_a_lack_of_gpu_memory_switches_no_checkpoints_off(pretrain, undisturbed):

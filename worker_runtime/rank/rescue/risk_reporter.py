@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from ....protocol.checkpoints import Tier
 from ....protocol.host.text import clean, shortened
 from ....protocol.optional.switches import RISK_REPORT
-from ....protocol.reports.risk import Gap, Protection, ReplicaReach, RiskReport
+from ....protocol.reports.risk import MOST_PROVISIONAL_STEPS, Gap, Protection, ReplicaReach, RiskReport
 from ....protocol.reports.standby import StandbyOutlook
 from ....protocol.settings import Settings
 from ..checkpoints import Checkpoints
@@ -69,6 +69,8 @@ class RiskReporter:
         self._has_updates = False
         self._is_measured = False
         self._steps = 0
+        self._provisional_until = 0
+        """The value of `_steps` from which the reported intervals are no longer provisional."""
         self._stride = 1
         self._delayed_steps = 0
         """For how many steps a standby checkpoint has been put off."""
@@ -184,11 +186,23 @@ class RiskReporter:
                 self._stride = max(self._stride, step - latest_step)
         self._latest = step, now
         self._steps += 1
+        if self._steps < MOST_PROVISIONAL_STEPS and self._is_measuring_local_interval():
+            self._provisional_until = self._steps + SETTLING_STEPS
         if not self._is_measured and self._has_seen_enough():
             self._is_measured = True
             self._report()
         elif self._rank == 0:
             self._report_growth()
+
+    def _is_measuring_local_interval(self) -> bool:
+        checkpoints = self._checkpoints
+        if self._rank != 0 or not checkpoints.is_in_use:
+            return False
+        return Tier.LOCAL in checkpoints.automatic_intervals() and checkpoints.is_local_interval_provisional()
+
+    @property
+    def _is_provisional(self) -> bool:
+        return self._steps < self._provisional_until
 
     def _report_growth(self) -> None:
         """Report a higher risk at once, because `refresh` may come too late for the next fault."""
@@ -207,7 +221,7 @@ class RiskReporter:
             age = self._standby_age(outlook)
             self._standby_ages.append(age)
             has_grown = has_grown or age > sent.standby_steps or outlook.obstacle != self._sent.standby_obstacle
-        if has_grown:
+        if has_grown or (sent.is_provisional and not self._is_provisional):
             self._report()
 
     def _standby_age(self, outlook: StandbyOutlook) -> int:
@@ -273,6 +287,7 @@ class RiskReporter:
             durable_steps=automatic.get(Tier.DURABLE),
             local_steps=automatic.get(Tier.LOCAL),
             is_hand_written=self._is_hand_written,
+            is_provisional=self._is_provisional,
         )
 
     def _with_frameworks(self, measured: Protection | None) -> Protection | None:

@@ -8,6 +8,8 @@ Rules:
 3. A cause is what a rank has observed or a setting states. Without one, none is named.
 4. The steps during a write are at risk too. A shorter interval counts only from the tier's next checkpoint on.
 5. Each situation is logged once for the job. The line is repeated if a figure has changed by a large factor.
+6. The first line waits until the automatic intervals are known, because users judge the job by it. A job that ends or
+   stalls before that logs the figures that it has.
 
 No decision depends on the result. `lost_work.py` compares it with what a fault has lost.
 """
@@ -18,9 +20,10 @@ from typing import NamedTuple
 from .....protocol.checkpoints import Tier
 from .....protocol.log_events.checkpoints import AtRiskEvent
 from .....protocol.optional.parts import OptionalPart
-from .....protocol.reports.risk import Gap, Protection, ReplicaReach, RiskReport
+from .....protocol.reports.risk import MOST_PROVISIONAL_STEPS, Gap, Protection, ReplicaReach, RiskReport
 from ...state.job_state import JobState
-from ...state.risk import Promise, RoundRisk, Situation, Source, WorkAtRisk
+from ...state.phase import ENDING
+from ...state.risk import HeldLine, Promise, RoundRisk, Situation, Source, WorkAtRisk
 from ..tiers import implied_tier, replication_time
 from ..tracking import speeds
 
@@ -30,6 +33,8 @@ REPEAT_WORK_S = 5.0
 FIRST_REPEATS = 8
 REPEAT_INTERVAL_S = 3600.0
 """An attempt may have FIRST_REPEATS such lines, and one more for each such period."""
+HOLD_S = 30.0
+"""The first line waits at most this long, plus the usual time of MOST_PROVISIONAL_STEPS."""
 BRIEF_WRITE_S = 2.0
 """The time of a shorter write is mostly noise, so the figures leave it out."""
 
@@ -134,12 +139,36 @@ def _log_if_new(job: JobState, facts: RoundRisk, risk: Risk) -> None:
         job.risk.repeats += 1
     elif risk.is_warning:
         level = "warning"
-    job.risk.logged.add(situation)
-    job.risk.logged_steps = risk.process.steps, risk.node.steps
     text = risk.describe(facts.step_s)
     if _has_automatic_interval(job, risk.node):
         text += f"; the automatic interval grows while no fault occurs, so see {job.recommended('status')} later"
-    job.log(AtRiskEvent(text, level=level, process_steps=risk.process.steps, node_steps=risk.node.steps))
+    since = job.now
+    if job.risk.held is not None:
+        since = job.risk.held.since
+    job.risk.held = HeldLine(text, level, risk.process.steps, risk.node.steps, since)
+    if _awaits_intervals(job, facts, risk, job.now - since):
+        return
+    job.risk.logged.add(situation)
+    job.risk.logged_steps = risk.process.steps, risk.node.steps
+    log_held_line(job)
+
+
+def log_held_line(job: JobState) -> bool:
+    line = job.risk.held
+    job.risk.held = None
+    if line is not None:
+        job.log(AtRiskEvent(line.text, level=line.level, process_steps=line.process_steps, node_steps=line.node_steps))
+    return False
+
+
+def _awaits_intervals(job: JobState, facts: RoundRisk, risk: Risk, waited_s: float) -> bool:
+    if job.risk.logged or facts.protection is None or not facts.protection.is_provisional:
+        return False
+    if job.phase in ENDING or job.round.transfers.tier_obstacle is not None:
+        return False
+    if {risk.process.source, risk.node.source}.isdisjoint((Source.STANDBY, Source.LOCAL)):
+        return False
+    return waited_s < HOLD_S + MOST_PROVISIONAL_STEPS * (facts.step_s or 0.0)
 
 
 def _deserves_repeat(job: JobState, risk: Risk, step_s: float | None) -> bool:

@@ -4,11 +4,11 @@ import pytest
 import torch
 
 from perdure.protocol.checkpoints import Tier
-from perdure.protocol.reports.risk import Gap, ReplicaReach
+from perdure.protocol.reports.risk import MOST_PROVISIONAL_STEPS, Gap, ReplicaReach
 from perdure.protocol.reports.standby import StandbyOutlook
 from perdure.worker_runtime.rank.rescue import updates
 from perdure.worker_runtime.rank.rescue.replica_search import RankSummary, UpdateInputs, choose_comparison, reach_of
-from perdure.worker_runtime.rank.rescue.risk_reporter import FIRST_STEPS
+from perdure.worker_runtime.rank.rescue.risk_reporter import FIRST_STEPS, SETTLING_STEPS
 from perdure.worker_runtime.rank.rescue.state_backups import Replica
 
 from ....mentions import Mentions
@@ -47,6 +47,18 @@ def test_a_longer_local_interval_is_reported_at_once():
         rank.checkpoints.automatic_intervals.return_value = {Tier.LOCAL: steps}
         rank.train(FIRST_STEPS)
     assert [report.protection.local_steps for report in rank.reports] == [3, 9]
+
+
+@pytest.mark.parametrize("known_after", [8, None])
+def test_the_intervals_are_provisional_until_they_are_measured_or_that_takes_too_long(known_after):
+    rank = Rank()
+    rank.checkpoints.automatic_intervals.return_value = {Tier.LOCAL: 1}
+    rank.checkpoints.is_local_interval_provisional.return_value = True
+    rank.train(known_after or MOST_PROVISIONAL_STEPS)
+    assert [report.protection.is_provisional for report in rank.reports] == [True]
+    rank.checkpoints.is_local_interval_provisional.return_value = known_after is None
+    rank.train(SETTLING_STEPS)
+    assert [report.protection.is_provisional for report in rank.reports] == [True, False]
 
 
 def test_blocking_features_join_a_report_that_was_already_sent():

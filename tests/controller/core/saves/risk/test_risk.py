@@ -89,6 +89,29 @@ def test_local_checkpoints_cover_a_node_only_once_one_has_been_replicated():
     assert after == Mentions("node up to 25 steps", "automatic interval", "perdure status")
 
 
+def report_standbys(core, steps, *, is_provisional):
+    protection = Protection(standby_steps=steps, is_provisional=is_provisional)
+    core.do(RiskReport(0, 0, SHARDED, None, protection, step_s=2.0))
+
+
+def test_the_first_line_waits_for_the_automatic_intervals():
+    core = measured(SHARDED, standby_steps=1, is_provisional=True)
+    report_standbys(core, 7, is_provisional=True)
+    assert core.logged("at_risk") == []
+    assert losses(core)[0] == ("standby", 7), "the status does not wait"
+    report_standbys(core, 4, is_provisional=False)
+    core.stop_at_once()
+    assert core.logged("at_risk") == [Mentions("up to 4 steps")]
+
+
+@pytest.mark.parametrize("event", [CoreHarness.stop_at_once, lambda core: core.do(Tick(), after_s=151)])
+def test_a_job_that_ends_or_stalls_before_its_intervals_are_known_has_the_line_too(event):
+    core = measured(SHARDED, standby_steps=1, is_provisional=True)
+    report_standbys(core, 7, is_provisional=True)
+    event(core)
+    assert core.logged("at_risk") == [Mentions("up to 7 steps")]
+
+
 def test_one_rank_without_standbys_costs_the_whole_interval_until_it_has_them_again():
     core = measured(SHARDED, standby_steps=4)
     assert not risk.assess(core.job.state).is_warning
