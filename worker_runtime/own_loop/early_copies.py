@@ -26,7 +26,7 @@ CHANGES_OF_A_KIND = 8
 _NOT_SEARCHED = LostChange(
     "the resume may skip changes that follow the trainer's save, because perdure's search for them has failed",
     "To continue, report that error",
-    is_unknown=True,
+    is_lasting=True,
 )
 _STOP_LAST = "call should_stop last in the loop, or use round.steps"
 _NEVER_UNDONE = ("random", "schedule")

@@ -540,8 +540,9 @@ class RoundCheck:
         return doubts
 
     def _send_with_doubt(self, report: ResumeCheck) -> None:
-        doubt = max(self.doubts(), key=lambda doubt: (doubt.refusal is not None, doubt.is_lasting), default=Doubt(""))
-        report = replace(report, is_doubt_lasting=doubt.is_lasting)
+        doubts = self.doubts()
+        doubt = max(doubts, key=lambda doubt: (doubt.refusal is not None, doubt.is_lasting), default=Doubt(""))
+        report = replace(report, is_doubt_lasting=any(each.is_lasting for each in doubts))
         self._send(replace(report, doubt=_for_log(doubt.text), refusal=_for_log(doubt.refusal or "")))
 
 

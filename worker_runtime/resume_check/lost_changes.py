@@ -29,12 +29,12 @@ def describe_outcome(settings: Settings) -> str:
 class LostChange(NamedTuple):
     """What a resume lacks, and a sentence without a full stop that says how to continue.
 
-    is_unknown: what it lacks is not known, so equal steps do not clear the doubt.
+    is_lasting: equal steps do not clear the doubt, because what the resume lacks is unknown or may act only later.
     """
 
     problem: str
     fix: str
-    is_unknown: bool = False
+    is_lasting: bool = False
 
     @property
     def refusal(self) -> str:
@@ -42,8 +42,8 @@ class LostChange(NamedTuple):
 
     def doubt(self, settings: Settings) -> Doubt:
         if settings.inexact_data == "auto":
-            return Doubt(self.problem, self.refusal, is_lasting=self.is_unknown)
-        return Doubt(self.problem, is_lasting=self.is_unknown)
+            return Doubt(self.problem, self.refusal, is_lasting=self.is_lasting)
+        return Doubt(self.problem, is_lasting=self.is_lasting)
 
     def note(self, settings: Settings, save: SaveId) -> None:
         """Pass the doubt to the check of the resume from `save`, or raise StateMismatch if the setting says so."""

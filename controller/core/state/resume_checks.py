@@ -23,6 +23,7 @@ class RoundResume(msgspec.Struct):
     decisive: tuple[int, ResumeCheck] | None = None
     """The report that describes the resume best, with its rank."""
     has_doubt: bool = False
+    has_lasting_doubt: bool = False
     equal_steps: int = 0
     """The most steps after which a rank's loss has agreed with its record."""
     has_close_loss: bool = False
@@ -39,11 +40,13 @@ class RoundResume(msgspec.Struct):
         if check.comparison is Comparison.CLOSE_LOSS:
             self.has_close_loss = True
         # The first difference and the first doubt correct a result that was decided without them.
-        is_bad_news = check.comparison.differs or (check.doubt and not self.has_doubt)
+        is_new_doubt = not self.has_doubt or (check.is_doubt_lasting and not self.has_lasting_doubt)
+        is_bad_news = check.comparison.differs or (check.doubt and is_new_doubt)
         if self.result is None or (is_bad_news and self.difference is None):
             self.is_open = True
         if check.doubt:
             self.has_doubt = True
+            self.has_lasting_doubt |= check.is_doubt_lasting
         if self.decisive is None or _weight(rank, check) > _weight(*self.decisive):
             self.decisive = rank, check
 

@@ -37,6 +37,7 @@ from ..boundary.training import SCRIPT_TRAININGS, FrameworkRound
 from ..data.loader import ResumableLoader, loader_behind
 from ..data.resizing import is_later_job, log_once
 from ..job_requests import refuse_script
+from ..state.doubts import doubt_earlier_resume
 from ..state.variables import LoopVariables
 from .accumulation import Accumulation
 from .batches import StepBatches, is_one_shot
@@ -504,6 +505,7 @@ class TrainingLoop:
             if refuses_doubts(self._round.settings):
                 self._refuse(problem)
             self._warn(problem)
+            doubt_earlier_resume(problem)
 
     def _skip_boundary(self) -> None:
         """End a step after which the state cannot be saved. No step is rescued until the next boundary."""

@@ -46,7 +46,7 @@ from ..walk.recording import Recorded, Recorder
 from ..walk.restoring import Restoration, can_restore
 from ..walk.survivors import Undo, undo, undos_of
 from ..walk.tracker import Tracker
-from .doubts import note_failed_search, note_lost_change
+from .doubts import doubt_earlier_resume, has_unsaved_state, note_failed_search, note_lost_change
 from .restored_numbers import RestoredNumbers
 from .variables import PassedVariables
 
@@ -205,6 +205,8 @@ class Changes(LateState):
             outcome = describe_outcome(self._settings)
             report_inexact_resumes(f"no checkpoint holds the change of {new[0].name}")
         _warn(f"{_listed(new)}. A resume that does not repeat such a change {outcome}. To avoid that, {new[0].fix}")
+        if has_unsaved_state(new):
+            doubt_earlier_resume(_listed(new))
 
     def find_obstacle(self) -> str | None:
         if STATE_SEARCH.has_failed:
@@ -309,12 +311,13 @@ class Changes(LateState):
         )
 
     def _doubt(self, unsaved_changes: list[UnsavedChange]) -> Doubt | None:
+        is_lasting = has_unsaved_state(unsaved_changes)
         if refusable := self._refusable(unsaved_changes):
-            return lost_change(refusable).doubt(self._settings)
+            return lost_change(refusable).doubt(self._settings)._replace(is_lasting=is_lasting)
         if others := self._named(unsaved_changes) or self._with_presence(
             unsaved_changes, Presence.MISSING, Presence.BEGUN
         ):
-            return Doubt(_listed(others))
+            return Doubt(_listed(others), is_lasting=is_lasting)
         return None
 
     def _refuse_if_strict(self, missing: list[UnsavedChange]) -> None:

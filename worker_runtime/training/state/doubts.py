@@ -4,9 +4,26 @@ from ....checkpoint_io.restore.plan import StateMismatch
 from ....protocol.checkpoints import SaveId
 from ...rank.process_hooks import current_round
 from ...rank.round import Round
+from ...resume_check.check import Doubt, current_check
 from ...resume_check.lost_changes import LostChange, describe_outcome
 from ..data.resizing import log_once
 from ..walk.failures import NOT_SEARCHED
+from ..walk.record import Aspect, UnsavedChange
+
+
+def has_unsaved_state(unsaved_changes: list[UnsavedChange]) -> bool:
+    """Return whether a save warns of a value among these changes, such as the state of an emulator.
+
+    A hook or a class acts in every step, so equal steps show that its loss is harmless. A value may act much later.
+    """
+    return any(not each.is_quiet and each.aspect not in (Aspect.HOOKS, Aspect.CLASS) for each in unsaved_changes)
+
+
+def doubt_earlier_resume(problem: str) -> None:
+    """Note state that a save has found unsavable. A round's checkpoint may have lacked it before any save saw that."""
+    check = current_check()
+    if check.resumed_step is not None:
+        check.note_doubt(lambda: Doubt(problem, is_lasting=True))
 
 
 def note_lost_change(change: LostChange) -> None:
@@ -18,7 +35,7 @@ def note_lost_change(change: LostChange) -> None:
 
 def note_failed_search() -> None:
     """Like `note_lost_change`, for a record that is empty or cannot be applied; see `walk/failures.py`."""
-    note_lost_change(LostChange(str(NOT_SEARCHED), f"To continue, {NOT_SEARCHED.fix}", is_unknown=True))
+    note_lost_change(LostChange(str(NOT_SEARCHED), f"To continue, {NOT_SEARCHED.fix}", is_lasting=True))
 
 
 def refuse_lost_change(change: LostChange) -> None:
@@ -36,6 +53,8 @@ def warn_of_lost_change(change: LostChange, resume: str) -> None:
     round = current_round()
     if round is not None:
         log_once(f"{change.problem}. {resume} {describe_outcome(round.settings)}. {change.fix}", "warning")
+    if change.is_lasting:
+        doubt_earlier_resume(change.problem)
 
 
 def _resumed_save(round: Round) -> SaveId:

@@ -47,6 +47,7 @@ from .variable_records import (
     WalkedVariables,
     belongs_to_process,
     describe_unsaved_changes,
+    lost_variables,
 )
 
 EPOCH = "perdure_epoch"
@@ -155,9 +156,7 @@ class EpochEntry(LateState):
         changed = self._walked.changes(is_quick=is_quick)
         if not self._has_reported and (unsaved_changes := self._needed(self._walked.unsaved_changes)):
             self._has_reported = True
-            warn_of_lost_change(
-                LostChange(describe_unsaved_changes(unsaved_changes), _FIX), "A resume within such an epoch"
-            )
+            warn_of_lost_change(lost_variables(unsaved_changes, _FIX), "A resume within such an epoch")
         record = FORMAT, tuple(self._start), tuple(self.place), self._computed.record, changed.record
         return {
             self.RECORD: record,
@@ -215,7 +214,7 @@ class EpochEntry(LateState):
         walked = self._walk_twice(variables)
         walked.restore(Values(changed, loaded["changed"]), skips=lambda _, own: is_timer_start(own))
         if unsaved_changes := self._needed(walked.unsaved_changes):
-            note_lost_change(LostChange(describe_unsaved_changes(unsaved_changes), _FIX))
+            note_lost_change(lost_variables(unsaved_changes, _FIX))
 
     def _restore_computed(self, variables: EpochVariables, computed: Values, process: Any) -> None:
         before = {frame: dict(values) for frame, values in variables.values.items()}

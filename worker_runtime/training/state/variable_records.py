@@ -29,7 +29,7 @@ from ..walk.record import Action, Change, UnsavedChange, read_record
 from ..walk.recording import Recorder
 from ..walk.restoring import Restoration, can_restore
 from ..walk.tracker import Tracker
-from .doubts import note_failed_search, note_lost_change, refuse_lost_change, warn_of_lost_change
+from .doubts import has_unsaved_state, note_failed_search, note_lost_change, refuse_lost_change, warn_of_lost_change
 from .variables import LoopVariables
 
 VARIABLES = "perdure_variables"
@@ -193,6 +193,10 @@ def _keeps_new_value(own: Any, saved: Any) -> bool:
     return type(own) in (int, float) and is_resized()  # it may derive from that size
 
 
+def lost_variables(unsaved_changes: list[UnsavedChange], fix: str) -> LostChange:
+    return LostChange(describe_unsaved_changes(unsaved_changes), fix, is_lasting=has_unsaved_state(unsaved_changes))
+
+
 def _may_be_batch(value: object) -> bool:
     """Return whether `value` is a tensor that is not trained, or a flat container of such tensors and plain values."""
     items = nested_entries(value).values() or (value,)
@@ -245,7 +249,7 @@ class VariablesEntry(LateState):
         record, tensors = self._walked.changes(is_quick=is_quick)
         if self._walked.unsaved_changes and not self._has_reported:
             self._has_reported = True
-            warn_of_lost_change(LostChange(describe_unsaved_changes(self._walked.unsaved_changes), _FIX), "A resume")
+            warn_of_lost_change(lost_variables(self._walked.unsaved_changes, _FIX), "A resume")
         return {self.RECORD: (FORMAT, dict(self._first), record), "tensors": tensors}
 
     def prepare(self, record: Any) -> None:
@@ -266,7 +270,7 @@ class VariablesEntry(LateState):
                 values[name] = first[name]
         self._walked.restore(Values(record, state["tensors"]), skips=lambda _change, _first: False)
         if self._walked.unsaved_changes:
-            note_lost_change(LostChange(describe_unsaved_changes(self._walked.unsaved_changes), _FIX))
+            note_lost_change(lost_variables(self._walked.unsaved_changes, _FIX))
         if absent := sorted(values.keys() - self._variables.keywords.keys()):
             problem = f"training has changed {named(absent)}, but the script no longer passes that to its loop"
             refuse_lost_change(LostChange(problem, "To continue, pass it under the same name"))
