@@ -17,17 +17,25 @@ from .settings import warn_once
 BRIDGES_LOOP = "megatron.bridge.training.train"
 BRIDGES_SKIP = ("_dummy_train_step", "is_pp_first_stage")
 """The names in that module which `_advance_all_stages` patches."""
-OPTIONAL_INTERNALS = BRIDGES_SKIP
+OPTIONAL_INTERNALS = (*BRIDGES_SKIP, "_resolve_reads_batch_on_skip")
 OLDEST_CORE = (0, 19)
 """Earlier versions count `iterations_to_skip` from 0, or are not known to count it from 1."""
 
 
 def skip_steps(
-    round: Round, patches: Patches, framework: Framework, checkpoints: RoundCheckpoints | None, *, is_bridge: bool
+    round: Round,
+    patches: Patches,
+    framework: Framework,
+    checkpoints: RoundCheckpoints | None,
+    *,
+    is_bridge: bool,
+    step_function: object = None,
 ) -> None:
     """Add the training's skips to the script's, until `patches` ends. Call this on all ranks, just before the loop.
 
     By then, every rank has read Megatron-LM's tracker file, so rank 0 can write to it.
+
+    step_function: the script's `forward_step` for Bridge.
     """
     config = framework.config
     train = config.train
@@ -65,7 +73,7 @@ def skip_steps(
         own=listed,
         is_bridge=is_bridge,
         has_tracker=tracker is not None,
-        works_alone=not is_mishandled,
+        works_alone=not is_mishandled or _names_its_readers(step_function),
         experiment=experiment,
         is_new_start=is_new_start,
     )
@@ -87,6 +95,14 @@ def _mishandles_layout(config: Config, *, is_bridge: bool) -> bool:
     if getattr(config.model, "pipeline_model_parallel_size", 1) > 2:
         return True
     return not is_bridge and config.model.virtual_pipeline_model_parallel_size is not None
+
+
+def _names_its_readers(step_function: object) -> bool:
+    """Whether a step function tells Bridge which stages read a batch, as `gpt_step` does from Bridge 0.8 on."""
+    if step_function is None:
+        return False
+    resolve = getattr(import_module(BRIDGES_LOOP), "_resolve_reads_batch_on_skip", None)
+    return resolve is not None and resolve(step_function) is not None
 
 
 def _advance_all_stages(patches: Patches, *, is_bridge: bool) -> None:

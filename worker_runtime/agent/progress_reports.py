@@ -168,6 +168,8 @@ def _progress(pages: list[BeatPage], *, is_last: bool) -> RoundProgress:
     # A rank's checkpoint delays all others, so the longest counts.
     spent = [section_seconds(each.words, each.checkpoint_section(), now) for each in pages]
     before_s = max(before for before, _ in spent)
+    # So does its pause.
+    activities = (_activity(each.read(), now) for each in (page, *pages))
     return RoundProgress(
         beat.round,
         beat.step,
@@ -177,7 +179,7 @@ def _progress(pages: list[BeatPage], *, is_last: bool) -> RoundProgress:
         words[W_STRIDE],
         before_s,
         max(max(total for _, total in spent) - before_s, 0.0),
-        _activity(beat, now),
+        next(filter(None, activities), ""),
         is_last,
         # Ranks that wait for another's evaluation see a stall, so only the time that all ranks have lost counts.
         stalled_s=max(min(each.words[W_STALLED] for each in pages), 0) / 1e9,

@@ -183,7 +183,8 @@ def _run_resiliently(
                 check_data_order(patches, import_module(LOADERS), round, config, first_size, loaded)
             watch_end_of_data(patches, import_module(LOADERS), bridge)
             checkpoints = call_checkpoints.begin_round(round, bridge)
-            callbacks.register("on_train_start", functools.partial(_skip_steps, round, patches, bridge, checkpoints))
+            skip = functools.partial(_skip_steps, round, patches, bridge, checkpoints, given.get("forward_step_func"))
+            callbacks.register("on_train_start", skip)
             if checkpoints is not None:
                 bridge.connect(checkpoints, patches)
                 modules = import_module(LOADERS), _module("train")
@@ -204,9 +205,14 @@ def _run_resiliently(
 
 
 def _skip_steps(
-    round: Round, patches: Patches, bridge: Bridge, checkpoints: RoundCheckpoints | None, context: object
+    round: Round,
+    patches: Patches,
+    bridge: Bridge,
+    checkpoints: RoundCheckpoints | None,
+    step_function: object,
+    context: object,
 ) -> None:
-    skip_steps(round, patches, bridge, checkpoints, is_bridge=True)
+    skip_steps(round, patches, bridge, checkpoints, is_bridge=True, step_function=step_function)
 
 
 def _loaded(bridge: Bridge) -> Loaded:

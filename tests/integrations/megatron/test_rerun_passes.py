@@ -51,7 +51,7 @@ def test_three_stages_skip_a_bad_batch_and_replace_a_faulty_gpu(pretrain, undist
     faults = (f"batch:{place}:{bad_batch}:2:0", f"gpu:{place}:{faulty}:4:0")
     job = run(pretrain, options("dp", faults, model=THREE_STAGES, train=STEPS, **CHECKED), 3, skip_bad_batches=1)
     assert root_causes(job) == [bad_batch, bad_batch, faulty]
-    assert logged(job, "skip") == [Mentions("step 2")]
+    assert logged(job, "skip") == [Mentions("step 2", "train.iterations_to_skip=[2]")]
     assert diagnosed(job, "persistent") == {(4, faulty)}
     assert weights(job) == undisturbed(nproc=3, model=THREE_STAGES, train=STEPS | {"iterations_to_skip": [2]})
 

@@ -97,7 +97,9 @@ def _warn_of_polling(local: LocalSlot, progress: RankProgress, limits: Limits, n
         return []
     if any(section.name != "step" or "step" in limits.chosen_sections for section in progress.sections):
         return []
-    if now < max(progress.active, progress.ping or 0.0, progress.pause_until, progress.left) + limits.soft_s:
+    # A rank that has just waited for another one's work has had no time to advance.
+    since = max(progress.active, progress.ping or 0.0, progress.pause_until, progress.left, local.waited_until)
+    if now < since + limits.soft_s:
         return []
     timeouts = running_timeouts(progress, limits, with_ping=True, hangs_since=None)
     longer = [timeout for timeout in timeouts if timeout.soft_s > limits.soft_s]

@@ -144,10 +144,11 @@ POLLING = replace(WORKING, active=NOW - 61)
 POLLING_IN_STEP = replace(POLLING, uses_sections=True, sections=(RankSection("step", NOW - 61),))
 
 
-def warnings_about(page, limits, *, others_wait=True):
+def warnings_about(page, limits, *, others_wait=True, waited_until=0.0):
     """Return the log lines of two samples of a node's only rank."""
     local = LocalSlot.new(Slot("n0/0"), 0, 1, 0.0)
     local.change(phase=SlotPhase.RUNNING, round=0)
+    local.waited_until = waited_until
     directive = Directive(0, Phase.RUN, waiting=others_wait)
     actions = []
     for now in (NOW, NOW + 1):
@@ -160,6 +161,7 @@ def test_a_polling_rank_that_extends_the_users_soft_timeout_is_reported_once(pag
     assert warnings_about(page, SOFT_IS_SET) == [Mentions("soft_timeout=60", until, "--rank-section-timeouts")]
     assert warnings_about(page, SOFT_IS_SET, others_wait=False) == []
     assert warnings_about(page, DEFAULT) == []
+    assert warnings_about(page, SOFT_IS_SET, waited_until=NOW - 1) == [], "it has waited for another rank's pause"
 
 
 @pytest.mark.parametrize(
