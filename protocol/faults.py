@@ -85,6 +85,8 @@ class ErrorOrigin(str, Enum):
     """A framework builds its data sets, for which it takes nothing from a checkpoint but its counters."""
     END_OF_DATA = "end_of_data"
     """A framework has steps left, but no samples."""
+    END_OF_STREAM = "end_of_stream"
+    """An external loader has ended before the last step, as it may also do in an outage or on a bad mount."""
 
 
 class DeviceError(str, Enum):

@@ -4,11 +4,13 @@ Megatron builds its training loader even if no step is left, and its sampler ref
 blend is at the last step. Such a sampler starts at 0 instead. Nothing reads it, and Megatron's counters stay the same.
 
 If steps are left, the script gets Megatron's error. An older checkpoint would only lead to the same one, so the error
-is marked for the controller (`controller/core/saves/trust/quarantine.py`).
+is marked for the controller (`controller/core/saves/trust/quarantine.py`). An external loader may also end because it
+cannot reach its files, so it keeps the usual retries.
 """
 
 from collections.abc import Callable, Generator
 from contextlib import contextmanager
+from functools import partial
 from typing import Any
 
 from ...protocol.patching.patches import Call, Patches, imported_value
@@ -33,7 +35,7 @@ def watch_end_of_data(patches: Patches, module: object, framework: Framework) ->
             return original(*args, **kwargs)
 
     patches.wrap(module, BUILD_LOADERS, build_loaders)
-    patches.push(_note_exhausted_loader)
+    patches.push(partial(_note_exhausted_loader, framework))
 
 
 @contextmanager
@@ -75,7 +77,7 @@ def _has_external_loader(config: Any) -> bool:
     return getattr(config.dataset, "dataloader_type", None) == "external"
 
 
-def _note_exhausted_loader(kind: object, error: BaseException | None, traceback: object) -> None:
+def _note_exhausted_loader(framework: Framework, kind: object, error: BaseException | None, traceback: object) -> None:
     """Megatron calls `next` without a default. If that happens in a generator, Python raises another error from it."""
     if error is not None and any(isinstance(each, StopIteration) for each in (error, error.__cause__)):
-        note_end_of_data(error)
+        note_end_of_data(error, is_stream=_has_external_loader(framework.config))

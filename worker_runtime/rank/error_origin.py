@@ -59,9 +59,9 @@ def worker_error_in(message: str) -> WorkerError | None:
     return WorkerError(name, last_traceback[last_line.end() :].rstrip(), place)
 
 
-def note_end_of_data(error: BaseException) -> None:
-    """Give `error` the origin `END_OF_DATA`."""
-    vars(error)[_NOTED] = ErrorOrigin.END_OF_DATA
+def note_end_of_data(error: BaseException, *, is_stream: bool = False) -> None:
+    """Give `error` the origin `END_OF_DATA` or `END_OF_STREAM`."""
+    vars(error)[_NOTED] = ErrorOrigin.END_OF_STREAM if is_stream else ErrorOrigin.END_OF_DATA
 
 
 def note_data_setup_error(error: BaseException) -> None:
@@ -72,8 +72,9 @@ def note_data_setup_error(error: BaseException) -> None:
 def origin_of(errors: Sequence[BaseException], message: str) -> ErrorOrigin | None:
     """Return the origin of a failure, if it is known. errors: the exception and its causes."""
     noted = [vars(error).get(_NOTED) for error in errors]
-    if ErrorOrigin.END_OF_DATA in noted:
-        return ErrorOrigin.END_OF_DATA
+    for end in (ErrorOrigin.END_OF_DATA, ErrorOrigin.END_OF_STREAM):
+        if end in noted:
+            return end
     if _WRITE_TEXT.search(message):
         return ErrorOrigin.WRITE
     for error in errors:

@@ -62,6 +62,10 @@ def test_a_loader_that_ends_in_a_step_is_the_end_of_the_data(start):
     assert start(3, 9, train=lambda: 1 / 0) is None
 
 
+def test_an_external_loader_that_ends_may_have_met_an_outage(start):
+    assert start(3, 9, train=lambda: next(iter(())), kind="external") is ErrorOrigin.END_OF_STREAM
+
+
 def test_only_an_external_loader_may_fail_to_build_because_of_a_checkpoint(start):
     assert start(3, 9, build=lambda: 1 / 0) is ErrorOrigin.DATA_SETUP
     assert start(3, 9, build=lambda: 1 / 0, kind="external") is None

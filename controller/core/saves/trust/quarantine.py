@@ -40,7 +40,9 @@ from ..choose import fallbacks
 
 _STATE_FAULTS = frozenset({FaultKind.EXCEPTION, FaultKind.EXIT, FaultKind.HEALTH_CHECK})
 _CRASHES = frozenset({signal.SIGSEGV, signal.SIGBUS, signal.SIGABRT, signal.SIGFPE, signal.SIGILL})
-_NEVER_FROM_STATE = frozenset({ErrorOrigin.WRITE, ErrorOrigin.DATA_SETUP, ErrorOrigin.END_OF_DATA})
+_NEVER_FROM_STATE = frozenset(
+    {ErrorOrigin.WRITE, ErrorOrigin.DATA_SETUP, ErrorOrigin.END_OF_DATA, ErrorOrigin.END_OF_STREAM}
+)
 
 RESTORE_ERROR = "RestoreError"
 

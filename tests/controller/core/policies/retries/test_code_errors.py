@@ -153,8 +153,11 @@ def test_the_end_of_the_data_gets_one_retry_and_blames_no_checkpoint(error):
     assert (core.ending[0], core.logged("struck")) == (ExitCode.NO_PROGRESS, [])
 
 
-def test_data_that_cannot_be_built_is_retried_and_blames_no_checkpoint():
+@pytest.mark.parametrize(
+    ("error", "origin"), [("IndexError", ErrorOrigin.DATA_SETUP), ("StopIteration", ErrorOrigin.END_OF_STREAM)]
+)
+def test_data_that_cannot_be_built_or_read_is_retried_and_blames_no_checkpoint(error, origin):
     core = trained(earlier=(60, 80))
-    resumes = fail_to_the_end(core, -1, "IndexError", origin=ErrorOrigin.DATA_SETUP)
+    resumes = fail_to_the_end(core, -1, error, origin=origin)
     assert len(resumes) > 2
     assert (set(resumes), core.logged("struck")) == ({(80, "durable")}, [])
