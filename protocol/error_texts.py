@@ -41,6 +41,11 @@ def is_rejected_by_megatron(message: str) -> bool:
     return re.search(r"iteration -?\d+: Unexpected result ", message) is not None
 
 
+def is_device_side_assert(message: str) -> bool:
+    """Whether a kernel's assertion has failed. The error surfaces at any later call of CUDA, so its place varies."""
+    return "device-side assert" in message
+
+
 def is_gpu_occupied(message: str) -> bool:
     """Whether the figures in the error of torch's allocator show that other processes hold the memory that it lacks."""
     wanted = _bytes_in(message, "Tried to allocate {}")

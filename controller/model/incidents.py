@@ -8,6 +8,7 @@ from typing import NamedTuple
 import msgspec
 from msgspec.structs import replace
 
+from ...protocol.error_texts import is_device_side_assert
 from ...protocol.exit_codes import ExitCode
 from ...protocol.faults import UNWRITABLE_SAVE, Fault, FaultKind
 from ...protocol.host.text import shell_word
@@ -73,9 +74,10 @@ def describe_incidents(setbacks: Sequence[IncidentCost], run_dir: str) -> tuple[
     blamed = [setback for setback in setbacks if not _has_node_returned(setback)]
     real = [cause for setback in blamed if (cause := _cause(setback)) and not _is_injected(setback, cause)]
     own = [cause for cause in real if not cause.peer_error and not cause.of_job]
-    excused = _script_errors(own) | _failures_of_any_node(setbacks)
-    by_node = Counter(cause.node for cause in own if cause not in excused)
     keys = _keys_of_bugs(setbacks)
+    of_bad_steps = _actions_for_asserts(setbacks, keys)
+    excused = _script_errors(own) | _failures_of_any_node(setbacks) | set(of_bad_steps)
+    by_node = Counter(cause.node for cause in own if cause not in excused)
     places = Counter(keys[cause] for cause in real if cause.place)
     attempts = {setback.attempt for setback in setbacks}
     has_peers = len({cause.node for cause in own}) > 1 or any(map(_has_several_agents, attempts))
@@ -97,6 +99,8 @@ def describe_incidents(setbacks: Sequence[IncidentCost], run_dir: str) -> tuple[
             return Remedy.NONE, "none: the rank asked for a requeue"
         if cause.error == REJECTED and (step := _rejected_step(setback)) in skipped:
             return Remedy.INVESTIGATE, f"examine the batch of step {step}, which the training has skipped"
+        if cause in of_bad_steps:
+            return Remedy.FIX_OTHER_CAUSE, of_bad_steps[cause]
         if cause.error in _ACTIONS_BY_ERROR:
             return Remedy.INVESTIGATE, _ACTIONS_BY_ERROR[cause.error]
         kind = FaultKind(cause.kind)
@@ -137,7 +141,8 @@ def _keys_of_bugs(setbacks: Sequence[IncidentCost]) -> dict[RankFailure, _BugKey
     """Return the key of each root cause.
 
     All hangs inside a framework have one place, the script's call of it, and so have all rejected results. So these
-    are alike only within one stretch of incidents, between which the training has reached no new step.
+    are alike only within one stretch of incidents, between which the training has reached no new step. The same holds
+    for device-side asserts, whose places say nothing.
     """
     keys: dict[RankFailure, _BugKey] = {}
     stretch = 0
@@ -151,9 +156,33 @@ def _keys_of_bugs(setbacks: Sequence[IncidentCost]) -> dict[RankFailure, _BugKey
             furthest = (-1, -1)
         if (cause := _cause(setback)) is None:
             continue
+        if is_device_side_assert(cause.message):
+            keys[cause] = _BugKey(cause.kind, cause.error, "", stretch)
+            continue
         has_common_place = FaultKind(cause.kind) in HANGS or cause.error == REJECTED
         keys[cause] = _BugKey(cause.kind, cause.error, cause.place, stretch if has_common_place else 0)
     return keys
+
+
+def _actions_for_asserts(setbacks: Sequence[IncidentCost], keys: dict[RankFailure, _BugKey]) -> dict[RankFailure, str]:
+    """Return the action for each device-side assert that a rank has had on two GPUs without progress in between."""
+    by_stretch: dict[int, list[RankFailure]] = {}
+    for setback in setbacks:
+        cause = _cause(setback)
+        if cause is not None and is_device_side_assert(cause.message):
+            by_stretch.setdefault(keys[cause].stretch, []).append(cause)
+    actions: dict[RankFailure, str] = {}
+    for causes in by_stretch.values():
+        ranks = {cause.rank for cause in causes}
+        assignments = {(cause.rank, cause.slot) for cause in causes}
+        if len(assignments) == len(ranks):
+            continue
+        # A rank that fails in the first step of its round has reported none.
+        steps = {cause.step for cause in causes if cause.step >= 0}
+        batch = f"the batch after step {steps.pop()}" if len(steps) == 1 else "the step's batch"
+        action = f"examine {batch}, or fix the program: the assert has recurred on another GPU"
+        actions.update(dict.fromkeys(causes, action))
+    return actions
 
 
 def _action_for_hang(setback: IncidentCost) -> str | None:

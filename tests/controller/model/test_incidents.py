@@ -8,9 +8,12 @@ from perdure.cli.launch.bad_nodes import bad_nodes
 from perdure.controller.history.reader import HistoryReader
 from perdure.controller.history.records import AttemptEnded
 from perdure.controller.model.build import build_model
-from perdure.protocol.faults import FaultKind
-from perdure.protocol.reports.checked_step import REJECTED
+from perdure.protocol.faults import Fault, FaultKind
+from perdure.protocol.messages.controller_agent import SlotPhase
+from perdure.protocol.names import Slot
+from perdure.protocol.reports.checked_step import REJECTED, CheckedStep
 
+from ...mentions import Mentions
 from ..core.harness_with_saves import SavingHarness
 from ..synthetic_history import Past
 
@@ -105,3 +108,48 @@ def test_hangs_and_rejected_results_are_one_bug_only_without_progress_between_th
         past.gathered(round, 0, 1, 2)
     incidents = build_model([past.read()], 0.0).incidents
     assert ["fix the program, which" in incident.action for incident in incidents] == [is_bug, is_bug]
+
+
+def with_spare(path):
+    """Return the history of a job with rank 0 on n0, rank 1 on n1 and a hot spare on n2, which runs round 0."""
+    past = Past(path, active_world_size=2)
+    past.opened(expected=3)
+    for agent in ("n0", "n1", "n2"):
+        past.attached(agent, slots=1)
+    return past
+
+
+def seats(past):
+    return [record.node for _, record in sorted(past.job.state.round.assignments.items())]
+
+
+def run_round(past, *rejected, step=5, **fault):
+    """Let rank 1 check `step` in the next round and reject `rejected`. With `fault`, it then ends the round."""
+    round = past.job.state.round.index
+    nodes = seats(past)
+    for node in nodes:
+        past.entered(round, 0, agent=node)
+    checked = CheckedStep(round, step, f"GPU-{nodes[1]}", rejected)
+    past.reported(past.state(nodes[1], 0, SlotPhase.RUNNING, round=round, checked=checked))
+    if not fault:
+        return
+    failure = Fault(Slot(f"{nodes[1]}/0"), 1, round, FaultKind.EXCEPTION, step=step, **fault)
+    past.reported(past.state(nodes[1], 0, SlotPhase.RUNNING, round=round, step=step, fault=failure))
+    for node in nodes:
+        past.gathered(round, 0, agent=node)
+    past.tick(20)
+
+
+def test_an_assert_that_has_followed_its_step_counts_against_no_node(tmp_path):
+    past = with_spare(tmp_path)
+    message = "AcceleratorError: CUDA error: device-side assert triggered"
+    while seats(past)[1] == "n1":
+        run_round(past, error="AcceleratorError", message=message, place="torch/cuda/__init__.py:1281")
+    assert list(past.model().repeated_nodes) == ["n1"]
+    for _ in range(2):
+        run_round(past, error="AcceleratorError", message=message, place="torch/cuda/graphs.py:92")
+    model = past.model()
+    assert model.repeated_nodes == {}
+    for incident in model.incidents:
+        assert incident.action == Mentions("the batch after step 5", "another GPU")
+        assert not incident.remedy.blames_node

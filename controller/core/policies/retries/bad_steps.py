@@ -12,6 +12,7 @@
 
 from msgspec.structs import replace
 
+from .....protocol.error_texts import is_device_side_assert
 from .....protocol.exit_codes import ExitCode
 from ...agents import first_step
 from ...state import failed_step
@@ -20,8 +21,6 @@ from ...state.job_state import JobState
 from ...state.retries import Deadlock
 from ..processes.process_replacement import may_replace_processes
 from ..results import skips
-
-_ASSERT = "device-side assert"
 
 
 def _advice(job: JobState, step: int) -> str:
@@ -80,7 +79,7 @@ def _may_try_spare(job: JobState, blame: RootCause, earlier: Deadlock) -> bool:
 
 def _step_before_assert(job: JobState, blame: RootCause) -> int | None:
     cause = blame.cause.fault
-    return failed_step.finished_step(job, cause.step) if _ASSERT in cause.message else None
+    return failed_step.finished_step(job, cause.step) if is_device_side_assert(cause.message) else None
 
 
 def note_assert(job: JobState, blame: RootCause) -> None:
@@ -92,7 +91,7 @@ def note_assert(job: JobState, blame: RootCause) -> None:
     slots = job.retries.asserts.get(key, {})
     job.retries.asserts = {key: slots}
     for report in (blame.cause, *blame.companions):
-        if _ASSERT in report.fault.message:
+        if is_device_side_assert(report.fault.message):
             slots.setdefault(report.rank, set()).add(report.fault.slot)
 
 
