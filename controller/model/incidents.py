@@ -17,9 +17,10 @@ from ...protocol.reports.checked_step import REJECTED
 from ..core.saves.trust.quarantine import RESTORE_ERROR
 from ..core.state import wording
 from ..core.state.blame import HANGS, symptom_of
+from ..core.state.diagnoses import Diagnosis
 from ..core.state.script_errors import is_gpu_setup_error, lacks_memory, may_come_from_node
 from ..history.attempt import AttemptHistory
-from ..history.records import RankFailure
+from ..history.records import LoggedLine, RankFailure
 from .timeline import IncidentCost, started_again_at
 from .types import Incident, Remedy
 
@@ -32,6 +33,8 @@ _IO_ERROR = re.compile(
     r"\[Errno |\(os error \d|\b(OS|\w*Connection\w*|\w*HTTP|Restore)Error\b|Input/output error|No space left on device"
 )
 """Matches the message of an error from a disk, a file server or a service, also if a library has wrapped it."""
+
+_REJECTED_STEP = re.compile(r"step (\d+) failed a check")
 
 _REMEDIES = {
     FaultKind.NODE_LOST: Remedy.CHECK_NODE,
@@ -99,6 +102,8 @@ def describe_incidents(setbacks: Sequence[IncidentCost], run_dir: str) -> tuple[
             return Remedy.NONE, "none: the rank asked for a requeue"
         if cause.error == REJECTED and (step := _rejected_step(setback)) in skipped:
             return Remedy.INVESTIGATE, f"examine the batch of step {step}, which the training has skipped"
+        if cause.error == REJECTED and (advice := _advice_for_faulty_device(setback, cause, has_peers=has_peers)):
+            return advice
         if cause in of_bad_steps:
             return Remedy.FIX_OTHER_CAUSE, of_bad_steps[cause]
         if cause.error in _ACTIONS_BY_ERROR:
@@ -200,7 +205,38 @@ def _is_deadlock(setback: IncidentCost) -> bool:
 
 def _rejected_step(setback: IncidentCost) -> int | None:
     """Return the last step of the incident's round that has failed a check."""
-    return next((line.fields.get("step") for line in reversed(setback.round.logged("result"))), None)
+    logged = next((line.fields.get("step") for line in reversed(setback.round.logged("result"))), None)
+    cause = _cause(setback)
+    # A round that only repeats an earlier diagnosis logs none.
+    if logged is None and cause is not None and (named := _REJECTED_STEP.search(cause.message)):
+        return int(named[1])
+    return logged
+
+
+def _diagnoses(setback: IncidentCost, diagnosis: Diagnosis) -> list[LoggedLine]:
+    """Return the lines of the incident's attempt that give its rejected step this diagnosis."""
+    wanted = _rejected_step(setback), diagnosis.value
+    rounds = (round for round in setback.attempt.rounds if round.function == setback.round.function)
+    lines = (line for round in rounds for line in round.logged("result"))
+    return [line for line in lines if (line.fields.get("step"), line.fields.get("verdict")) == wanted]
+
+
+def _advice_for_faulty_device(
+    setback: IncidentCost, cause: RankFailure, *, has_peers: bool
+) -> tuple[Remedy, str] | None:
+    """Return the advice for a rejected result that has passed on another device."""
+    lines = _diagnoses(setback, Diagnosis.PERSISTENT)
+    own = next((line for line in lines if line.rank == cause.rank and line.slot != cause.slot), None)
+    if own is None:
+        return None
+    ranks = {line.rank for line in lines}
+    if len(ranks) > 1:
+        suspects = wording.ranks(sorted(rank for rank in ranks if rank is not None))
+        return Remedy.INVESTIGATE, f"have the devices of {suspects} in this round checked: one computes wrong results"
+    device = own.fields["device"] if own.fields["device"].startswith("GPU") else "the CPU"
+    # A job of one node cannot continue without it.
+    remedy = Remedy.DRAIN_NODE if has_peers else Remedy.CHECK_NODE
+    return remedy, f"drain the node and have {device} of {cause.slot} checked, which computes wrong results"
 
 
 def _skipped_steps(setbacks: Sequence[IncidentCost]) -> set[int]:

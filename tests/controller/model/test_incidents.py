@@ -14,6 +14,7 @@ from perdure.protocol.names import Slot
 from perdure.protocol.reports.checked_step import REJECTED, CheckedStep
 
 from ...mentions import Mentions
+from ..core.agents.rejections import NAN
 from ..core.harness_with_saves import SavingHarness
 from ..synthetic_history import Past
 
@@ -153,3 +154,16 @@ def test_an_assert_that_has_followed_its_step_counts_against_no_node(tmp_path):
     for incident in model.incidents:
         assert incident.action == Mentions("the batch after step 5", "another GPU")
         assert not incident.remedy.blames_node
+
+
+REJECTION = {"error": REJECTED, "message": "ResultRejected: step 5 failed a check (loss: nan)", "place": "train.py:9"}
+
+
+def test_a_gpu_whose_step_has_passed_elsewhere_is_to_be_checked(tmp_path):
+    past = with_spare(tmp_path)
+    run_round(past, NAN, **REJECTION)
+    assert not past.model().incidents[0].remedy.blames_node
+    run_round(past)
+    (incident,) = past.model().incidents
+    assert incident.action == Mentions("drain the node", "GPU-n1 of n1/0", "wrong results")
+    assert incident.remedy.blames_node
