@@ -14,6 +14,7 @@ from ...protocol.faults import UNWRITABLE_SAVE, Fault, FaultKind
 from ...protocol.host.text import shell_word
 from ...protocol.optional.parts import OptionalPart
 from ...protocol.reports.checked_step import REJECTED
+from ..core.agents.results import MAY_BE_FAULTY
 from ..core.saves.trust.quarantine import RESTORE_ERROR
 from ..core.state import wording
 from ..core.state.blame import HANGS, symptom_of
@@ -78,7 +79,7 @@ def describe_incidents(setbacks: Sequence[IncidentCost], run_dir: str) -> tuple[
     real = [cause for setback in blamed if (cause := _cause(setback)) and not _is_injected(setback, cause)]
     own = [cause for cause in real if not cause.peer_error and not cause.of_job]
     keys = _keys_of_bugs(setbacks)
-    of_bad_steps = _actions_for_asserts(setbacks, keys)
+    of_bad_steps = _actions_for_asserts(setbacks, keys) | _actions_for_batches(setbacks)
     excused = _script_errors(own) | _failures_of_any_node(setbacks) | set(of_bad_steps)
     by_node = Counter(cause.node for cause in own if cause not in excused)
     places = Counter(keys[cause] for cause in real if cause.place)
@@ -219,6 +220,26 @@ def _diagnoses(setback: IncidentCost, diagnosis: Diagnosis) -> list[LoggedLine]:
     rounds = (round for round in setback.attempt.rounds if round.function == setback.round.function)
     lines = (line for round in rounds for line in round.logged("result"))
     return [line for line in lines if (line.fields.get("step"), line.fields.get("verdict")) == wanted]
+
+
+def _actions_for_batches(setbacks: Sequence[IncidentCost]) -> dict[RankFailure, str]:
+    """Return the action for each rejected result that has recurred on another device."""
+    by_step: dict[tuple[int, int], list[tuple[RankFailure, IncidentCost]]] = {}
+    for setback in setbacks:
+        cause = _cause(setback)
+        if cause is not None and cause.error == REJECTED and (step := _rejected_step(setback)) is not None:
+            by_step.setdefault((setback.round.function, step), []).append((cause, setback))
+    actions: dict[RankFailure, str] = {}
+    for (_, step), failures in by_step.items():
+        latest = failures[-1][1]
+        lines = _diagnoses(latest, Diagnosis.CORRECT) + _diagnoses(latest, Diagnosis.INCONCLUSIVE)
+        if not lines or len({cause.slot for cause, _ in failures}) == 1:
+            continue
+        action = f"examine the batch of step {step}, which two devices have rejected"
+        if any(MAY_BE_FAULTY in line.text for line in lines):
+            action = f"check the suspects that have kept their devices (see the RESULT line), then {action}"
+        actions.update((cause, action) for cause, _ in failures)
+    return actions
 
 
 def _advice_for_faulty_device(

@@ -8,6 +8,9 @@ from ..state.diagnoses import CASES_KEPT, Case, CaseKey, Diagnosis, RejectedStep
 from ..state.job_state import JobState
 from ..state.roster import LeftOut, SlotRecord
 
+MAY_BE_FAULTY = "may be faulty"
+"""Ends the description of the suspects that have kept their devices. The advice of `perdure inspect` seeks it."""
+
 _Outcome = Diagnosis | tuple[bool, bool]
 """The diagnosis of a check that now passes. Otherwise, whether the rerun failed too, and whether the round ends."""
 
@@ -121,8 +124,8 @@ def describe_uncleared(job: JobState, key: CaseKey) -> str | None:
     if not kept:
         return None
     if len(kept) == 1:
-        return f"{wording.ranks(kept)} is a suspect and has kept its device, which may be faulty"
-    return f"{wording.ranks(kept)} are suspects and have kept their devices, one of which may be faulty"
+        return f"{wording.ranks(kept)} is a suspect and has kept its device, which {MAY_BE_FAULTY}"
+    return f"{wording.ranks(kept)} are suspects and have kept their devices, one of which {MAY_BE_FAULTY}"
 
 
 def _has_other_suspects(job: JobState, key: CaseKey) -> bool:

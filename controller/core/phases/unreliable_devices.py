@@ -8,7 +8,10 @@ Such a device probably also makes errors that pass every check. Rules:
    may be the cause, the step counts for no device.
 3. The device leaves in a planned restart, which loses no step. Like a straggler, it leaves only if hot spares keep the
    world's size, and is used again if the job would otherwise end.
+4. A result that two devices have rejected alike comes from the batch or the program, so it counts for neither.
 """
+
+from collections import Counter
 
 from ....protocol.host.text import first_few
 from ....protocol.log_events.faults import SuspectEvent
@@ -16,7 +19,7 @@ from ....protocol.remarks import Topic
 from ..policies.placement.placement import CannotPlace
 from ..policies.results.suspects import suspected_check
 from ..state import wording
-from ..state.diagnoses import Device, RejectedStep
+from ..state.diagnoses import Device, Diagnosis, RejectedStep
 from ..state.job_state import JobState
 from ..state.phase import JobPhase, Timer
 from ..state.roster import LeftOut, SlotRecord
@@ -38,17 +41,39 @@ def decide(job: JobState) -> bool:
         return False
     job.disarm(Timer.REJECTIONS)
     counts.last_counted = min(counts.uncounted)
-    unreliable = _count(job, counts.uncounted.pop(counts.last_counted))
-    devices = [f"{count} on {_describe(device)}" for device, count in counts.rejected.most_common()]
-    if counts.of_unknown_stage:
-        devices.insert(0, f"{counts.of_unknown_stage} on an unknown pipeline stage")
-    job.training.remarks[Topic.REJECTED_RESULTS] = f"rejected results: {first_few(devices, DEVICES_NAMED)}"
+    _, number = counts.last_counted
+    unreliable = _count(job, number, counts.uncounted.pop(counts.last_counted))
+    _discount_if_cleared(job, number)
+    _update_remark(job)
     if unreliable and not planned_restart.why_no_round(job):
         _replace(job, unreliable)
     return True
 
 
-def _count(job: JobState, step: RejectedStep) -> dict[SlotRecord, int]:
+def _update_remark(job: JobState) -> None:
+    counts = job.diagnoses.counts
+    devices = [f"{count} on {_describe(device)}" for device, count in counts.rejected.most_common()]
+    if counts.of_unknown_stage:
+        devices.insert(0, f"{counts.of_unknown_stage} on an unknown pipeline stage")
+    if devices:
+        job.training.remarks[Topic.REJECTED_RESULTS] = f"rejected results: {first_few(devices, DEVICES_NAMED)}"
+    else:
+        job.training.remarks.pop(Topic.REJECTED_RESULTS, None)
+
+
+def _discount_if_cleared(job: JobState, number: int) -> None:
+    """Apply rule 4 to the step with this number."""
+    counts = job.diagnoses.counts
+    step = job.completed, number
+    if step not in counts.uncorrected:
+        return
+    cases = [case for key, case in job.diagnoses.cases.items() if (key.function, key.step) == step]
+    diagnoses = {case.diagnosis for case in cases if case.comes_again}
+    if Diagnosis.CORRECT in diagnoses and not any(case.diagnosis is Diagnosis.PERSISTENT for case in cases):
+        counts.rejected -= Counter(counts.uncorrected.pop(step))
+
+
+def _count(job: JobState, number: int, step: RejectedStep) -> dict[SlotRecord, int]:
     """Count the step for its suspects. Return those that should leave, with their numbers of corrected steps."""
     counts = job.diagnoses.counts
     if step.is_stage_unknown:
@@ -60,6 +85,10 @@ def _count(job: JobState, step: RejectedStep) -> dict[SlotRecord, int]:
     for record, name in suspects.items():
         device = record.slot, name
         counts.rejected[device] += 1
+        if record in step.uncorrected:
+            key = job.completed, number
+            counts.uncorrected = {key: counts.uncorrected.get(key, [])}
+            counts.uncorrected[key].append(device)
         if is_cause_unknown or record in step.uncorrected:
             continue
         counts.corrected[device] += 1

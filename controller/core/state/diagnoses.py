@@ -172,6 +172,8 @@ class RejectionCounts(msgspec.Struct):
     uncounted: dict[tuple[int, int], RejectedStep] = {}
     """The steps whose reports are still being collected, by round and step."""
     last_counted: tuple[int, int] | None = None
+    uncorrected: dict[tuple[int, int], list[Device]] = {}
+    """For the latest function and step whose rerun was rejected too, the devices for which it has counted."""
 
 
 class Diagnoses:

@@ -167,3 +167,11 @@ def test_a_gpu_whose_step_has_passed_elsewhere_is_to_be_checked(tmp_path):
     (incident,) = past.model().incidents
     assert incident.action == Mentions("drain the node", "GPU-n1 of n1/0", "wrong results")
     assert incident.remedy.blames_node
+
+
+def test_a_step_that_ends_the_job_on_a_second_device_points_to_its_batch(tmp_path):
+    past = with_spare(tmp_path)
+    for _ in range(2):
+        run_round(past, NAN, **REJECTION)
+    assert past.job.state.code == 17
+    assert [incident.action for incident in past.model().incidents] == [Mentions("examine the batch of step 5")] * 2

@@ -197,3 +197,16 @@ def test_a_second_mismatch_of_replicas_moves_the_whole_node():
         HashedRanks(core).begin("aaaa").report(step, "aaaa", {3: 1})
         core.settle()
     assert core.seats == ["n0/0", "n0/1", "n2/0", "n2/1"]
+
+
+@pytest.mark.parametrize("transient", [False, True])
+def test_a_step_that_two_devices_reject_alike_counts_for_neither(transient):
+    core = job()
+    if transient:
+        check(core, "n1/0", replace(NAN, again=""), step=1)
+    reject(core, "n1/0")
+    assert counts(core) == f"rejected results: {1 + transient} on n1/0"
+    reject(core, "n2/0")
+    assert core.ending[0] == 17
+    remark = core.state.training.remarks.get("rejected_results")
+    assert remark == ("rejected results: 1 on n1/0" if transient else None)
