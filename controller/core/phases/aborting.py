@@ -208,6 +208,7 @@ def _end_or_choose_remedy(job: JobState, blame: RootCause, too_many_faults: str)
         code = cause.code if cause.kind is FaultKind.EXIT else ExitCode.FAILED
         return job.end(code, wording.hopeless(cause, blame.cause.rank), timeout=cause.timeout)
     bad_steps.note_assert(job, blame)
+    bad_steps.advise_reruns_once(job, blame)
     if teardown_hangs.end_if_repeated(job, blame) or bad_steps.end_if_deadlocked_again(job, blame):
         return True
     if too_many_faults:

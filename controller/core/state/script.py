@@ -61,6 +61,7 @@ class ScriptState(msgspec.Struct):
     skip_options: SkipOptions | None = None
     """The latest such report; None unless the trainer can skip steps."""
     has_checked_skips: bool = False
+    has_advised_reruns: bool = False
     own_saves_round: int = -1
     """The latest round whose trainer has declared that it saves by itself at a stop."""
     limits: CommandLimits = msgspec.field(default_factory=CommandLimits)

@@ -8,12 +8,14 @@
    caches, so any other hang ends the limit.
 3. A device-side assert may come from a faulty GPU, so it gets the usual remedies. It is the program's once a rank has
    had it at the same step on two GPUs.
+4. Without reruns, Megatron's own check raises an exception for a NaN, which shows no cause. The job only gives advice.
 """
 
 from msgspec.structs import replace
 
-from .....protocol.error_texts import is_device_side_assert
+from .....protocol.error_texts import is_device_side_assert, is_rejected_by_megatron
 from .....protocol.exit_codes import ExitCode
+from .....protocol.log_events.job import SettingsEvent
 from ...agents import first_step
 from ...state import failed_step
 from ...state.blame import HANGS, RootCause
@@ -114,3 +116,21 @@ def advice_for_assert(job: JobState, blame: RootCause) -> str:
         return f"{text} in the evaluation after step {after_step}"
     step = failed_step.next_step(job, after_step)
     return f"{text} in step {step}{_advice(job, step)}"
+
+
+# ---- Megatron's own checks ------------------------------------------------------------------------------------
+
+
+def advise_reruns_once(job: JobState, blame: RootCause) -> None:
+    """Apply rule 4. Only perdure's adapter for Megatron can repeat the step on a hot spare."""
+    script = job.script
+    has_adapter = bool(script.training_fields) or script.skip_options is not None
+    if script.has_advised_reruns or not has_adapter or not is_rejected_by_megatron(blame.cause.fault.message):
+        return
+    script.has_advised_reruns = True
+    text = (
+        f"rank {blame.cause.rank} has reported an invalid result, but need not be its source: in a pipeline, any stage "
+        "may be; to find a faulty GPU, set rerun_state_machine.rerun_mode=validate_results "
+        "(Megatron-LM: --rerun-mode validate_results)"
+    )
+    job.log(SettingsEvent(text, level="warning"))

@@ -186,3 +186,13 @@ def test_an_assert_on_one_gpu_is_requeued():
     assert assert_until_the_end(core) == {"n1/0"}
     assert core.ending[0] == ExitCode.REQUEUE
     assert "skip" not in core.ending[1]
+
+
+def test_the_first_nan_that_megatron_raises_names_the_option_that_finds_a_faulty_gpu():
+    core = megatron()
+    nan = "RuntimeError: Rank 1, node n1, device 0, iteration 7: Unexpected result nan (message='found NaN')"
+    advice = Mentions("rank 1", "any stage", "rerun_mode=validate_results", "--rerun-mode validate_results")
+    for message, times in (("RuntimeError: on purpose", 0), (nan, 1), (nan, 1)):
+        core.fault(core.seats[1], error="RuntimeError", message=message)
+        core.settle()
+        assert core.logged("settings").count(advice) == times
