@@ -146,6 +146,8 @@ class Retries:
         self.deadlock: Deadlock | None = None
         self.asserts: dict[tuple[int, int], dict[int, set[str]]] = {}
         """For the latest function and step with a device-side assert, the slots on which each rank has had it."""
+        self.assert_rounds = 0
+        """The number of rounds that an assert in that step has ended."""
 
     @property
     def earlier_progress(self) -> tuple[int, int]:

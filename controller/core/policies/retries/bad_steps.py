@@ -90,6 +90,9 @@ def note_assert(job: JobState, blame: RootCause) -> None:
     if after_step is None:
         return
     key = job.completed, after_step
+    if key not in job.retries.asserts:
+        job.retries.assert_rounds = 0
+    job.retries.assert_rounds += 1
     slots = job.retries.asserts.get(key, {})
     job.retries.asserts = {key: slots}
     for report in (blame.cause, *blame.companions):
@@ -107,15 +110,19 @@ def has_assert_followed(job: JobState, blame: RootCause) -> bool:
 
 
 def advice_for_assert(job: JobState, blame: RootCause) -> str:
-    """Return a suffix for the reason of a job that ends; empty unless `has_assert_followed`."""
+    """Return a suffix for the reason of a job that ends; empty unless an assert has recurred at one step."""
     after_step = _step_before_assert(job, blame)
-    if after_step is None or not has_assert_followed(job, blame):
+    if after_step is None or job.retries.assert_rounds < 2:
         return ""
-    text = "; the assert has recurred on another GPU"
-    if ", in evaluate\n" in blame.cause.fault.detail:  # Megatron's function, whose batches no option skips
-        return f"{text} in the evaluation after step {after_step}"
     step = failed_step.next_step(job, after_step)
-    return f"{text} in step {step}{_advice(job, step)}"
+    when = f"in step {step}"
+    advice = _advice(job, step)
+    if ", in evaluate\n" in blame.cause.fault.detail:  # Megatron's function, whose batches no option skips
+        when = f"in the evaluation after step {after_step}"
+        advice = ""
+    if has_assert_followed(job, blame):
+        return f"; the assert has recurred on another GPU {when}{advice}"
+    return f"; the assert has recurred {when}, but a faulty GPU is not ruled out{advice}"
 
 
 # ---- Megatron's own checks ------------------------------------------------------------------------------------

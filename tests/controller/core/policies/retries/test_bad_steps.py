@@ -184,8 +184,16 @@ def test_an_assert_on_one_gpu_is_requeued():
     core = CoreHarness((1, 1), SETTINGS).form()
     core.do(BRIDGE)
     assert assert_until_the_end(core) == {"n1/0"}
-    assert core.ending[0] == ExitCode.REQUEUE
-    assert "skip" not in core.ending[1]
+    assert core.ending == (ExitCode.REQUEUE, Mentions("in step 7", "not ruled out", SKIP))
+
+
+@pytest.mark.parametrize(("granularity", "slots"), [("node", {"n0/1"}), ("rank", {"n0/1", "n0/2"})])
+def test_a_spare_on_the_same_node_gets_an_assert_only_if_ranks_leave_alone(granularity, slots):
+    core = CoreHarness((3,), replace(SETTINGS, granularity=granularity, num_in_job_restarts=4)).form()
+    core.do(BRIDGE)
+    assert assert_until_the_end(core) == slots
+    assert core.ending[1] == Mentions("in step 7", SKIP)
+    assert ("another GPU" in core.ending[1]) == (len(slots) > 1)
 
 
 def test_the_first_nan_that_megatron_raises_names_the_option_that_finds_a_faulty_gpu():
