@@ -101,12 +101,8 @@ def describe_incidents(setbacks: Sequence[IncidentCost], run_dir: str) -> tuple[
             return Remedy.FIX_OTHER_CAUSE, "check the network, because the node has returned"
         if cause.kind == FaultKind.EXIT and cause.code == ExitCode.REQUEUE:
             return Remedy.NONE, "none: the rank asked for a requeue"
-        if cause.error == REJECTED and (step := _rejected_step(setback)) in skipped:
-            return Remedy.INVESTIGATE, f"examine the batch of step {step}, which the training has skipped"
-        if cause.error == REJECTED and (advice := _advice_for_faulty_device(setback, cause, has_peers=has_peers)):
+        if cause.error == REJECTED and (advice := _advice_for_result(setback, cause, skipped, has_peers=has_peers)):
             return advice
-        if cause in of_bad_steps:
-            return Remedy.FIX_OTHER_CAUSE, of_bad_steps[cause]
         if cause.error in _ACTIONS_BY_ERROR:
             return Remedy.INVESTIGATE, _ACTIONS_BY_ERROR[cause.error]
         kind = FaultKind(cause.kind)
@@ -115,7 +111,7 @@ def describe_incidents(setbacks: Sequence[IncidentCost], run_dir: str) -> tuple[
         is_bug = times > 1 and kind not in _NODE_KINDS and (has_moved or not has_peers)
         if cause.peer_error:
             return Remedy.FIX_OTHER_CAUSE, "check the network, because no rank failed by itself"
-        if action := _action_for_hang(setback):
+        if action := of_bad_steps.get(cause) or _action_for_hang(setback):
             return Remedy.FIX_OTHER_CAUSE, action
         is_io_error = kind is FaultKind.EXCEPTION and _IO_ERROR.search(cause.message) is not None
         if is_io_error and (is_bug or cause.node not in repeated or cause in excused):
@@ -223,7 +219,7 @@ def _diagnoses(setback: IncidentCost, diagnosis: Diagnosis) -> list[LoggedLine]:
 
 
 def _actions_for_batches(setbacks: Sequence[IncidentCost]) -> dict[RankFailure, str]:
-    """Return the action for each rejected result that has recurred on another device."""
+    """Return the action for each rejected result that has recurred on another device, or has ended the job with 17."""
     by_step: dict[tuple[int, int], list[tuple[RankFailure, IncidentCost]]] = {}
     for setback in setbacks:
         cause = _cause(setback)
@@ -233,13 +229,28 @@ def _actions_for_batches(setbacks: Sequence[IncidentCost]) -> dict[RankFailure, 
     for (_, step), failures in by_step.items():
         latest = failures[-1][1]
         lines = _diagnoses(latest, Diagnosis.CORRECT) + _diagnoses(latest, Diagnosis.INCONCLUSIVE)
-        if not lines or len({cause.slot for cause, _ in failures}) == 1:
+        end = latest.attempt.end
+        has_ended_job = latest.round is latest.attempt.rounds[-1] and end and end.code == ExitCode.FAILED_VALIDATION
+        if lines and len({cause.slot for cause, _ in failures}) > 1:
+            action = f"examine the batch of step {step}, which two devices have rejected"
+        elif has_ended_job:
+            action = f"examine the batch of step {step}, and the devices that the job's last line leaves in doubt"
+        else:
             continue
-        action = f"examine the batch of step {step}, which two devices have rejected"
         if any(MAY_BE_FAULTY in line.text for line in lines):
             action = f"check the suspects that have kept their devices (see the RESULT line), then {action}"
         actions.update((cause, action) for cause, _ in failures)
     return actions
+
+
+def _advice_for_result(
+    setback: IncidentCost, cause: RankFailure, skipped: set[int], *, has_peers: bool
+) -> tuple[Remedy, str] | None:
+    """Return the advice for a rejected result whose step was skipped, or has passed on another device."""
+    step = _rejected_step(setback)
+    if step in skipped:
+        return Remedy.INVESTIGATE, f"examine the batch of step {step}, which the training has skipped"
+    return _advice_for_faulty_device(setback, cause, has_peers=has_peers)
 
 
 def _advice_for_faulty_device(
