@@ -175,3 +175,13 @@ def test_a_step_that_ends_the_job_on_a_second_device_points_to_its_batch(tmp_pat
         run_round(past, NAN, **REJECTION)
     assert past.job.state.code == 17
     assert [incident.action for incident in past.model().incidents] == [Mentions("examine the batch of step 5")] * 2
+
+
+def test_so_does_one_that_ends_a_second_attempt_without_a_spare(tmp_path):
+    past = with_spare(tmp_path)
+    run_round(past, NAN, **REJECTION)
+    past.store([AttemptEnded(past.wall, 17, "no hot spare is available, in a second attempt")])
+    attempt = past.read()
+    del attempt.rounds[1:]
+    (incident,) = build_model([attempt], past.wall).incidents
+    assert incident.action == Mentions("examine the batch of step 5", "last line")
