@@ -83,6 +83,8 @@ class RoundCheckpoints:
         else:
             resume = self._round.resume
             is_in_save = resume is not None and resume.durable and not resume.is_untracked
+        if not is_in_save:  # a local checkpoint of the last step must not replace the final checkpoint
+            is_in_save = self.load.is_final_step_in_save()
         if is_in_save or self.load.resumes_later_call:  # a save would displace the later call's checkpoints
             self.saves.record.saved_step = chosen.step
 

@@ -125,3 +125,22 @@ def test_megatron_lm_keeps_a_finished_training(pretrain):
         return pretrain({"arguments": f"{arguments} --train-iters {steps}"}, script=lm_jobs.SCRIPT, nproc=1)
 
     check_chain(run)
+
+
+@pytest.mark.fault
+@pytest.mark.release
+@pytest.mark.xdist_group("bridge")
+def test_a_local_checkpoint_of_the_last_step_does_not_replace_the_final_one(pretrain):
+    local = {"non_persistent_ckpt_type": "local", "non_persistent_local_ckpt_dir": "local"}
+    checkpoint = BRIDGES | local | {"non_persistent_save_interval": 3, "save_interval": 500}
+
+    def run():
+        job = pretrain(options("dp", train={"train_iters": 3}, checkpoint=checkpoint), nproc=1)
+        assert job.wait_end(DEADLINE_S) == 0, job.output()[-6000:]
+        return job
+
+    files = checkpoint_files(run())
+    assert files
+    job = run()
+    assert "step 3 (local tier)" in job.output()
+    assert checkpoint_files(job) == files

@@ -77,6 +77,8 @@ class CheckpointLoad:
         self._users: dict[str, Any] = {}
         """The user's values of the options that the load changes, from the search on."""
         self._local: _LocalCheckpoints | None = None
+        self._has_twin_in_save = False
+        """Only rank 0 knows that."""
 
     @property
     def origin(self) -> Origin:
@@ -128,6 +130,10 @@ class CheckpointLoad:
             return -1
         return self.chosen.step
 
+    def is_final_step_in_save(self) -> bool:
+        """Whether nothing is left to train, and `save` already has the resumed step. This is a collective call."""
+        return self.finished_step() >= 0 and from_rank_zero(lambda: self._has_twin_in_save)
+
     def _choose(self) -> None:
         round = self._round
         checkpoint = self._config.checkpoint
@@ -153,6 +159,7 @@ class CheckpointLoad:
         self._steer_to(self.chosen)
         if round.rank == 0:
             self._log_choice(self.chosen)
+            self._has_twin_in_save = search.has_twin_in_save(self.chosen)
             if search.durable_step >= 0:
                 report_checkpoint(search.durable_step)
 

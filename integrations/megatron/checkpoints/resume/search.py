@@ -68,6 +68,16 @@ class ResumeSearch:
         steps = [checkpoint.step for checkpoint in self._durable if is_own(checkpoint, self._current)]
         return max(steps, default=-1)
 
+    def has_twin_in_save(self, checkpoint: ResumeCandidate) -> bool:
+        """On rank 0, whether the job that has saved `checkpoint` has also committed that step in `save`."""
+        for durable in self._durable:
+            if durable.origin is None or checkpoint.origin is None:
+                continue
+            is_twin = durable.step == checkpoint.step and durable.origin.attempt == checkpoint.origin.attempt
+            if is_twin and is_same_directory(durable.root, self._config.checkpoint.save):
+                return True
+        return False
+
     def run(self) -> ResumeCandidate | None:
         """Return the checkpoint to resume from, or None for a first load. Raises ScriptRefused if all are damaged."""
         round = self._round
