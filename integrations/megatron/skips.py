@@ -98,7 +98,7 @@ def _mishandles_layout(config: Config, *, is_bridge: bool) -> bool:
 
 
 def _names_its_readers(step_function: object) -> bool:
-    """Whether a step function tells Bridge which stages read a batch, as `gpt_step` does from Bridge 0.8 on."""
+    """Whether a step function declares which stages read a batch, as `gpt_step` does from Bridge 0.8 on."""
     if step_function is None:
         return False
     resolve = getattr(import_module(BRIDGES_LOOP), "_resolve_reads_batch_on_skip", None)

@@ -129,7 +129,7 @@ W_WATCHED = 51
 W_PASS = 52
 """The `Pass` that a pipeline stage runs in the round's first step, or 0. It began at W_ACTIVE."""
 W_PASS_LIMIT = 53
-"""The nanoseconds that the round's first step gets anew whenever a pass begins or ends; 0 outside of that step."""
+"""The nanoseconds that the round's first step gets again whenever a pass begins or ends; 0 outside of that step."""
 W_SECTIONS = 56
 """The start of two words per open section, outermost first: the index of its name, and when it was entered."""
 

@@ -8,7 +8,7 @@ Rules:
    checkpoints after it are quarantined, and `rerun_elsewhere.py` searches for an older checkpoint.
 4. Skips belong to the training, so later jobs and rollbacks keep them. A job without a training's record passes them
    to its next attempt. Only `skip_bad_batches=0` ignores them.
-5. Another experiment that starts anew in the same `save` has other batches or weights, so it discards the skips.
+5. Another experiment that starts over in the same `save` has other batches or weights, so it discards the skips.
 """
 
 from msgspec.structs import replace

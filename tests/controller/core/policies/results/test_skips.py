@@ -60,7 +60,7 @@ def test_megatrons_own_option_is_not_advised_for_a_pipeline_that_it_mishandles()
         (Experiment("other recipe", "job"), True, True),
     ],
 )
-def test_only_another_experiment_that_starts_anew_discards_the_skips(experiment, is_new_start, is_kept):
+def test_only_another_experiment_that_starts_over_discards_the_skips(experiment, is_new_start, is_kept):
     core = megatron(options=replace(BRIDGE, experiment=Experiment("recipe", "job"), is_new_start=True))
     reject_on_two_devices(core)
     core.do(replace(BRIDGE, experiment=experiment, is_new_start=is_new_start))
