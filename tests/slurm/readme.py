@@ -1,6 +1,6 @@
-"""Submits the README's two blocks for Megatron Bridge as printed. Only their sizes and the script are changed.
+"""Submits the README's batch script and the guide's commands as printed. Only their sizes and the script are changed.
 
-`SITE` in a job's environment has options for Slurm, such as `--partition=gr`, as in the README.
+`SITE` in a job's environment has options for Slurm, such as `--partition=gr`, as in the guide.
 """
 
 import os
@@ -14,6 +14,8 @@ from pathlib import Path
 
 from .harness import ROOT, slurm, until
 
+README = ROOT / "README.md"
+GUIDE = ROOT / "docs" / "bridge.md"
 PYXIS = Path(__file__).with_name("pyxis")
 GRACE_PARTITION = "gr"
 """Its jobs get a GraceTime when a job of the partition `hi` preempts them."""
@@ -25,10 +27,10 @@ def user_environment():
     return env | {"PATH": f"{Path(sys.executable).parent}:{env['PATH']}", "OMP_NUM_THREADS": "1"}
 
 
-def readme_command(key, *, nodes, nproc, arguments=()):
-    """Return the command that has `key`, for `nodes` of `nproc` ranks and one spare."""
-    blocks = re.findall(r"```sh\n(.*?)```", (ROOT / "README.md").read_text(), re.DOTALL)
-    (command,) = (block for block in blocks if "--framework megatron" in block and key in block)
+def readme_command(key, *, nodes, nproc, arguments=(), page=README):
+    """Return the command of `page` that has `key` and submits a job, for `nodes` of `nproc` ranks and one spare."""
+    blocks = re.findall(r"```sh\n(.*?)```", page.read_text(), re.DOTALL)
+    (command,) = (block for block in blocks if re.search("sbatch|#SBATCH", block) and key in block)
     sizes = {
         "--nodes=": nodes + 1,
         "--nodes ": nodes,
@@ -52,8 +54,8 @@ def submitted_plainly(job, env, *, nodes, nproc, arguments=()):
 
 @contextmanager
 def submitted_in_container(job, env, *, nodes, nproc, arguments=(), directories=()):
-    """Run the command for containers. See `with_pyxis` for `env` and `directories`."""
-    command = readme_command("perdure slurm", nodes=nodes, nproc=nproc, arguments=arguments)
+    """Run the guide's command for pyxis. See `with_pyxis` for `env` and `directories`."""
+    command = readme_command("--container-image", nodes=nodes, nproc=nproc, arguments=arguments, page=GUIDE)
     with _submitted(job, command, with_pyxis(env, job.folder.with_name("image"), directories)):
         yield
 

@@ -1,4 +1,4 @@
-"""The README's command for containers runs an unedited FP8 script. The host has no perdure."""
+"""The guide's command for pyxis runs an unedited FP8 script. The host has no perdure."""
 
 import json
 

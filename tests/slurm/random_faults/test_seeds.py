@@ -1,4 +1,4 @@
-"""Both blocks of the README train through a series of faults, to the bits of a job without perdure's help."""
+"""The jobs of the README and the guide train through a series of faults, to the bits of a job without perdure."""
 
 import faulthandler
 import shutil
