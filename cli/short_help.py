@@ -36,7 +36,7 @@ SHORT_HELP = {
   # Submit directly, with an option for sbatch:
   perdure slurm --nodes 4 --sbatch time=8:00:00 train.py | sbatch
 """,
-        "--nodes --nproc --reserves --sbatch --framework --config --save --save-interval",
+        "--nodes --nproc --reserves --sbatch --prefix --framework --config --save --save-interval",
     ),
     "rehearse": ShortHelp(
         """\

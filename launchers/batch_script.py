@@ -37,7 +37,7 @@ if [ -n "${{SLURM_ARRAY_JOB_ID:-}}" ]; then # the step may have no scontrol
     export _PERDURE_ARRAY_THROTTLE=$(scontrol show job "$job" | sed -n 's/.* ArrayTaskThrottle=\\([0-9]*\\) .*/\\1/p')
 fi
 {prepare}srun "${{layout[@]}}" {options} --no-kill --kill-on-bad-exit=0 --wait=0 \\
-    perdure run --nproc "$ranks_per_task" --require-dir "$PERDURE_RUN_DIR"{required} -- "$@" &
+    {command} --nproc "$ranks_per_task" --require-dir "$PERDURE_RUN_DIR"{required} -- "$@" &
 workers=$! controller=$! # srun forwards SIGUSR1 to the tasks
 trap 'ending=yes' TERM # Slurm sends SIGTERM to the tasks too
 
@@ -92,6 +92,8 @@ class JobRequest(msgspec.Struct, frozen=True):
     """With `srun_options`, the host's directories that the tasks must see, besides the run directory."""
     framework: str | None = None
     """The value of `--framework` for `perdure run`."""
+    prefix: Sequence[str] = ()
+    """A command that starts `perdure run`, such as `apptainer exec IMAGE`. The host then needs no perdure."""
 
 
 def batch_script(request: JobRequest, example: str) -> str:
@@ -115,14 +117,15 @@ def batch_script(request: JobRequest, example: str) -> str:
         tail = _replace(r'^    #.*\n    if \[ "\$cpus" = (?:.*\n)+?    fi\n', "", tail)
     else:
         tail = _replace(r'(?<=if \[ "\$cpus" = )\d+', f"{cpus}", tail)
-    if request.srun_options:
+    command = ["perdure", "run", "--framework", request.framework] if request.framework else ["perdure", "run"]
+    if request.srun_options or request.prefix:
         head = head.replace("this script runs the controller", "the first one runs the controller", 1)
         tail = _replace(r"/started$", "/submitted", tail)  # agents take `started` to mean that the script has one
         tail = _with_requeue_functions(tail)
-        step = step_section(request.srun_options, request.directories)
+        step = step_section(request.srun_options, request.directories, [*request.prefix, *command])
         tail = _replace(r"^srun (?:.*\n)+?for _ in \{1\.\.20\}; do\n", step, tail)
-    if request.framework:
-        tail = _replace(r'(?<=perdure run )(?=--nproc "\$ranks_per_task")', f"--framework {request.framework} ", tail)
+    else:
+        tail = _replace(r"perdure run(?= --nproc )", shlex.join(command), tail)
     return head + middle + shlex.join(request.program) + tail
 
 
@@ -227,7 +230,9 @@ def srun_function() -> str:
     return f"{AROUND_SRUN}{body}}}\n"
 
 
-def step_section(options: Sequence[str], directories: Sequence[str]) -> str:
+def step_section(
+    options: Sequence[str], directories: Sequence[str], command: Sequence[str] = ("perdure", "run")
+) -> str:
     """Return the lines that replace the example's from its `srun` to the head of the loop that waits for the agents.
 
     The step's first task starts the controller, and the script reads the exit code from the run directory. An image
@@ -238,7 +243,8 @@ def step_section(options: Sequence[str], directories: Sequence[str]) -> str:
     Args:
         options: Further options of srun.
         directories: The host's directories that the tasks must see at the same path, besides the run directory.
+        command: The start of each task's command line.
     """
     prepare = f"patiently mkdir -p {shlex.join(directories)}\n" if directories else ""
     required = "".join(f" --require-dir {shlex.quote(each)}" for each in directories)
-    return _STEP.format(prepare=prepare, options=shlex.join(options), required=required)
+    return _STEP.format(prepare=prepare, options=shlex.join(options), command=shlex.join(command), required=required)

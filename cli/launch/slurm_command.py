@@ -10,6 +10,7 @@ import argparse
 import math
 import os
 import re
+import shlex
 import sys
 from collections.abc import Iterator, Mapping
 from pathlib import Path, PurePosixPath
@@ -54,6 +55,8 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--sbatch", type=sbatch_option, action="append", default=[], metavar="NAME=VALUE", help=further)
     further = "Add an srun option, such as container-image=IMAGE. perdure then runs only in the step. May be repeated."
     parser.add_argument("--srun", type=sbatch_option, action="append", default=[], metavar="NAME=VALUE", help=further)
+    prefix = "Put COMMAND before `perdure run`, such as 'apptainer exec --nv IMAGE'. The host then needs no perdure."
+    parser.add_argument("--prefix", type=command_words, default=[], metavar="COMMAND", help=prefix)
     name = "Name the job. The elements of a named array continue one training. (default: Slurm's job ID)"
     parser.add_argument("--job", metavar="NAME", help=name)
     framework_option.add_argument(parser)
@@ -71,6 +74,18 @@ def sbatch_option(text: str) -> tuple[str, str]:
     if not text.isprintable():
         raise argparse.ArgumentTypeError(f"{text!r} must be one line of printable characters")
     return f"--{found[1]}", found[2] or ""
+
+
+def command_words(text: str) -> list[str]:
+    """Split a command into words by the shell's rules for quotes. Nothing is expanded."""
+    try:
+        words = shlex.split(text.replace("\\\n", ""))  # a line may be continued
+    except ValueError as error:
+        raise argparse.ArgumentTypeError(f"cannot split {text!r} ({error}); quote its words as in a shell") from None
+    if words and re.match(r"-|\w+=", words[0]):
+        fix = "write `env NAME=VALUE` for a variable, and pass srun's options with --srun"
+        raise argparse.ArgumentTypeError(f"{text!r} must start with a program; {fix}")
+    return words
 
 
 def main(args: argparse.Namespace) -> int:
@@ -138,7 +153,9 @@ def request_of(args: argparse.Namespace) -> JobRequest:
     srun = [f"{name}={value}" if value else name for name, value in args.srun]
     step = srun, host_directories(dict(args.srun), settings, os.path.abspath(run_dir or "perdure-runs"))
     notice_s = math.ceil(settings.preempt_time)
-    return JobRequest(nodes, args.nproc, notice_s, program, knobs, options, dict(os.environ), *step, args.framework)
+    return JobRequest(
+        nodes, args.nproc, notice_s, program, knobs, options, dict(os.environ), *step, args.framework, args.prefix
+    )
 
 
 def segment_warnings(segment: str, nodes: int, reserves: int) -> Iterator[str]:

@@ -2,6 +2,7 @@
 
 import argparse
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -160,6 +161,40 @@ def test_a_container_must_see_the_directories(tmp_path, capsys):
     assert " --require-dir /absent/c " in script
     assert main(["run", "--require-dir", "/absent/c", "--", "true"]) == ExitCode.USAGE
     assert "mount it at the same path" in capsys.readouterr().err
+
+
+def test_a_prefix_stands_before_perdure_run_as_text(tmp_path, capsys):
+    text = 'perdure run --nproc "$ranks_per_task" {x} \\1 `id`; *'
+    options = (
+        f"--prefix=apptainer exec \\\n --env 'A={text}' $HOME/a\\ b.sif",
+        "--srun=mpi=none",
+        "--framework=megatron",
+    )
+    assert main(["slurm", *options, "train.py"]) == ExitCode.COMPLETED
+    script = capsys.readouterr().out
+    (line,) = re.findall(r"^srun .*\\\n.* -- .*&$", script, re.MULTILINE)
+    shell = f"srun() {{ printf '%s\\n' \"$@\"; }}\n{line}"
+    words = subprocess.check_output([BASH, "-c", shell], text=True).splitlines()
+    expected = ["apptainer", "exec", "--env", f"A={text}", "$HOME/a b.sif", "perdure", "run", "--framework", "megatron"]
+    assert words[0] == "--mpi=none"
+    assert words[words.index("--wait=0") + 1 : words.index("--nproc")] == expected
+
+
+def test_with_a_prefix_the_host_runs_no_perdure(capsys):
+    assert main(["slurm", "--prefix", "uv run", "train.py", "--prefix", "llama"]) == ExitCode.COMPLETED
+    script = capsys.readouterr().out
+    assert re.findall(r"^[^#\n]*\bperdure (?:run|controller|requeue)", script, re.MULTILINE) == [
+        "    uv run perdure run"
+    ]
+    assert "set -- train.py --prefix llama\n" in script
+
+
+@pytest.mark.parametrize(("prefix", "fix"), [("shifter 'a", "quote"), ("X=1 shifter", "env NAME"), ("-l uv", "--srun")])
+def test_a_malformed_prefix_is_named(prefix, fix, capsys):
+    with pytest.raises(SystemExit) as caught:
+        main(["slurm", f"--prefix={prefix}", "train.py"])
+    assert caught.value.code == ExitCode.USAGE
+    assert " ".join(capsys.readouterr().err.split()) == Mentions("--prefix", prefix, fix)
 
 
 def test_an_accent_reaches_the_script_in_an_ascii_locale(tmp_path):
