@@ -153,16 +153,20 @@ class StubMachine:
         """
         root = self.directory / "nodes" / node
         (root / "sys/bus/pci/devices").mkdir(parents=True)
+        (root / "sys/class/infiniband").mkdir(parents=True)
         (root / "address").write_text(address)
         for gpu in range(self.gpus):
             switch = root / f"sys/devices/pci0000:{0x10 + gpu:02x}/0000:{0x10 + gpu:02x}:01.0"
             device = switch / f"0000:{gpu:02x}:00.0"
             adapter = switch / f"0000:{0x20 + gpu:02x}:00.0"
-            port = self._port(node, gpu)
-            for directory in (device, adapter, port / "counters"):
-                directory.mkdir(parents=True)
-            (root / "sys/bus/pci/devices" / device.name).symlink_to(device)
-            (port.parents[1] / "device").symlink_to(adapter)
+            interface = adapter / f"infiniband/mlx5_{gpu}"
+            port = interface / "ports/1"
+            (port / "counters").mkdir(parents=True)
+            device.mkdir()
+            for each in (device, adapter):
+                (root / "sys/bus/pci/devices" / each.name).symlink_to(each)
+            (root / "sys/class/infiniband" / interface.name).symlink_to(interface)  # NVRx finds the adapter by this
+            (interface / "device").symlink_to(adapter)
             self._write(port / "counters/link_downed", f"{link_downs}\n")
             self._write(port / "rate", f"{rate}\n")
             self._write(port / "state", "4: ACTIVE\n")

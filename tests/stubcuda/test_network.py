@@ -97,6 +97,7 @@ def test_only_a_connected_node_sees_its_ports_beside_its_gpus(run_on_gpus, gpus)
         adapter = Path("/sys/class/infiniband/mlx5_1")
         assert sorted(os.listdir(adapter.parent)) == ["mlx5_0", "mlx5_1", "mlx5_3"]
         assert (adapter / "device").resolve().parent == Path("/sys/bus/pci/devices/0000:01:00.0").resolve().parent
+        assert adapter.resolve().parents[1] == (Path("/sys/bus/pci/devices") / "0000:21:00.0").resolve()
         assert (adapter / "ports/1/state").read_text() == "1: DOWN\\n"
         assert (adapter / "ports/1/counters/link_downed").read_text() == "255\\n"
         """
