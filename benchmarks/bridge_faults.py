@@ -17,7 +17,10 @@ from pathlib import Path
 
 import harness
 from bridge_faults_accounting import (
+    DEAD_PORT,
+    DEAD_PORT_STEP,
     KINDS,
+    QUICK_DEAD_PORT_STEP,
     QUICK_ROUND,
     RANKS,
     ROUNDS,
@@ -45,6 +48,8 @@ class OutOfTime(Exception):
 
 
 def plan_of(options: argparse.Namespace) -> list[Fault]:
+    if options.dead_port:
+        return [Fault(QUICK_DEAD_PORT_STEP if options.quick else DEAD_PORT_STEP, DEAD_PORT)]
     rounds = [QUICK_ROUND] if options.quick else ROUNDS[: options.rounds]
     return [fault for fault in planned_faults(rounds) if fault.kind in options.kinds]
 
@@ -89,7 +94,8 @@ class Driver:
                 harness.progress(f"{self._name} FAILED after the {fault['fault']} in step {fault['step']}: {error}")
                 self._failed.append(fault["step"])
                 store_row()
-                self._launch()
+                if fault["fault"] != DEAD_PORT:
+                    self._launch()
             store_row()
             harness.progress(f"{self._name}: {self.row()['faults'][-1]}")
         if self._checked_steps:
@@ -231,6 +237,7 @@ def parse_options() -> argparse.Namespace:
         "--rounds", type=int, default=len(ROUNDS), choices=range(1, len(ROUNDS) + 1), help="faults of each kind"
     )
     parser.add_argument("--kinds", nargs="+", default=list(KINDS), choices=KINDS, help="the kinds of fault")
+    parser.add_argument("--dead-port", action="store_true", help="one dead port in place of all other faults")
     parser.add_argument("--hang-timeout", type=int, default=8, help="the seconds until every system notices a hang")
     parser.add_argument("--notice", type=int, default=15, help="the seconds from a preemption's SIGTERM to SIGKILL")
     parser.add_argument("--patience", type=float, default=240, help="a job fails after so many seconds without a step")
@@ -239,10 +246,14 @@ def parse_options() -> argparse.Namespace:
     parser.add_argument(
         "--results",
         type=lambda path: Path(path).resolve(),
-        default=ROOT / "build/bridge_faults.json",
         help="the JSON file of the results. The directory of the same name gets the logs",
     )
-    return harness.parse_options(parser, results=ROOT / "build/bridge_faults-quick.json")
+    options = harness.parse_options(parser)
+    if options.results is None:
+        job = "bridge_faults-port" if options.dead_port else "bridge_faults"
+        suffix = "-quick" if options.quick else ""
+        options.results = ROOT / f"build/{job}{suffix}.json"
+    return options
 
 
 def prepare(systems: list[str]) -> None:

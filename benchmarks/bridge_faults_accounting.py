@@ -25,6 +25,10 @@ node has used up. A hang comes at least five steps after the fault before, becau
 first steps more time.
 """
 QUICK_ROUND = (7, 8, 13, 15, 16)
+DEAD_PORT = "port"
+DEAD_PORT_STEP = 28
+QUICK_DEAD_PORT_STEP = 8
+"""A dead port has a job of its own, because it needs a spare, and some systems never get past it."""
 STOPPING_STEPS = 4
 """A preempted job is expected to finish at most so many further steps."""
 

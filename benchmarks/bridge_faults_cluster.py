@@ -1,4 +1,4 @@
-"""The nodes of `bridge_faults.py`. Each has one stub GPU, and its own /dev/shm and boot ID in a mount namespace."""
+"""The nodes of `bridge_faults.py`. Each has a stub GPU, a port, and its own /dev/shm and boot ID (mount namespace)."""
 
 import contextlib
 import os
@@ -15,6 +15,7 @@ from harness import Job
 from peer_packages import NVRX, python_path
 
 from perdure.tests.integrations.megatron.installed_bridge import installed_environment
+from perdure.tests.stubcuda import machine
 
 ROOT = Path(__file__).resolve().parents[1]
 PYTHON = ROOT / "build/cuda/bin/python"
@@ -72,7 +73,7 @@ class Cluster:
         if needs_old_nvrx:
             link_old_nvrx(libraries)
         (job.folder / "gpus").mkdir()
-        (memory / "gpus").mkdir()
+        (memory / "gpus/nodes").mkdir(parents=True)
         # These repeat tests/stubcuda/run, whose shell would get a preemption's SIGTERM in place of the launcher.
         self._environment = installed_environment(StubMachine(), job.folder / "cache", libraries) | {
             "LD_PRELOAD": str(STUB / "libstubcuda.so"),
@@ -97,7 +98,14 @@ class Cluster:
         (self._memory / node).mkdir()
         (self._memory / node).chmod(0o1777)
         (self._memory / f"{node}.boot_id").write_text(f"{uuid.uuid4()}\n")
+        self._connect(node, address=f"127.0.0.{self._booted}")
         self.nodes.append(node)
+
+    def _connect(self, node: str, address: str) -> None:
+        """Give `node` a port. Its files have absolute links, so they are made at the path where the node sees them."""
+        mount_point = self._job.folder / "gpus"
+        machine.StubMachine(mount_point, gpus=1).connect(node, address)
+        shutil.move(mount_point / "nodes" / node, self._memory / "gpus/nodes")
 
     def start(self, node: str, arguments: Sequence[str], environment: dict[str, str]) -> None:
         """Start a launcher on `node`: `arguments` are those of Python."""

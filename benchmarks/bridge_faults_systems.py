@@ -155,7 +155,7 @@ def torchrun(launch: Launch) -> list[str]:
 
 
 def ft_launcher(launch: Launch) -> list[str]:
-    """The nodes beyond the minimum are hot spares."""
+    """The nodes beyond the minimum are hot spares. By default, a node checks its ports before each rendezvous."""
     return [
         "-m",
         "nvidia_resiliency_ext.fault_tolerance.launcher",
@@ -165,7 +165,6 @@ def ft_launcher(launch: Launch) -> list[str]:
         "--workers-stop-timeout=1",
         "--ft-workload-check-interval=0.1",
         "--ft-install-exception-hook=true",
-        "--ft-enable-nic-healthcheck=false",
         "--ft-gpu-memory-reclaim-timeout=0",
     ]
 

@@ -4,7 +4,7 @@ import statistics
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
-from bridge_faults_accounting import KINDS, Row, has_same_bits
+from bridge_faults_accounting import DEAD_PORT, KINDS, Row, has_same_bits
 from bridge_faults_systems import AUTOMATIC, EQUAL_INTERVAL, IN_PROCESS, NVRX_ROWS, REFERENCE, SYSTEMS
 
 FAULT_AIMS = (
@@ -27,10 +27,12 @@ def fault_cell(faults: Sequence[dict[str, Any]]) -> str:
 
 
 def table(results: dict[str, Row]) -> list[list[str]]:
-    lines = [["system", *KINDS.values(), *STEP_TITLES.values(), "bits"]]
+    has_dead_port = any(fault["kind"] == DEAD_PORT for row in results.values() for fault in row["faults"])
+    kinds = {DEAD_PORT: "dead port"} if has_dead_port else KINDS
+    lines = [["system", *kinds.values(), *STEP_TITLES.values(), "bits"]]
     for name in sorted(results, key=lambda name: (name == REFERENCE, list(SYSTEMS).index(name))):
         row = results[name]
-        faults = [fault_cell([fault for fault in row["faults"] if fault["kind"] == kind]) for kind in KINDS]
+        faults = [fault_cell([fault for fault in row["faults"] if fault["kind"] == kind]) for kind in kinds]
         steps = [f"{row[key]:,.0f} ms" if row[key] else "-" for key in STEP_TITLES]
         bits = "-" if name == REFERENCE else BITS[has_same_bits(row, results.get(REFERENCE))]
         lines.append([SYSTEMS[name].title, *faults, *steps, bits])

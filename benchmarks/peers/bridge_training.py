@@ -25,6 +25,7 @@ import time
 import traceback
 from pathlib import Path
 
+import stubcuda
 import torch
 from events import Events
 from megatron.bridge.models.gpt_provider import GPTModelProvider, local_layer_spec
@@ -115,6 +116,8 @@ class Probe(Callback):
             os.kill(os.getpid(), signal.SIGKILL)
         if fault == "exception":
             raise RuntimeError("an injected fault")
+        if fault == "port":
+            stubcuda.machine.port_down(os.environ["STUBCUDA_NODE"])
         while fault in ("hang", "node"):  # like a loader that polls an empty queue, which every system can interrupt
             time.sleep(0.05)
 

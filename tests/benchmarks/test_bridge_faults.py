@@ -128,6 +128,17 @@ def test_an_interrupted_run_continues_with_the_missing_rows(benchmark, tmp_path,
     assert benchmark.missing_rows(options) == ["perdure"] * is_measured + ["torchrun"]
 
 
+def test_a_dead_port_has_its_own_job_file_and_table(benchmark, monkeypatch):
+    monkeypatch.setattr(sys, "argv", ["bridge_faults.py"])
+    usual = benchmark.parse_options()
+    monkeypatch.setattr(sys, "argv", ["bridge_faults.py", "--dead-port"])
+    options = benchmark.parse_options()
+    assert [fault.kind for fault in benchmark.plan_of(options)] == ["port"]
+    assert options.results != usual.results
+    lines = benchmark.table({"perdure": row(500, port=(6, 2)), "torchrun": row(400, port=None)})
+    assert [line[1] for line in lines] == ["dead port", "6.0 s; 2", "FAILED"]
+
+
 @pytest.mark.release
 @pytest.mark.netns
 @pytest.mark.stub
