@@ -1,7 +1,14 @@
-"""Distinguishes the user's code from that of libraries, by where it is stored."""
+"""Distinguishes the user's code from that of libraries, by where it is stored.
+
+Megatron usually runs from a checkout, as in the NeMo image. It is then a library that the user may edit. So perdure
+notices edits and locates errors in all *editable* files, and otherwise treats such a Megatron like an installed one.
+"""
 
 import os
+import re
+import sys
 import sysconfig
+from collections.abc import Iterable
 from functools import cache
 from pathlib import Path
 
@@ -18,11 +25,37 @@ OURS = tuple(f"{_PACKAGE / name}/" for name in ("worker_runtime", "protocol", "c
 _ENVIRONMENT = tuple(f"{sysconfig.get_path(name)}/" for name in ("stdlib", "platstdlib", "purelib", "platlib"))
 _LIBRARY_PREFIXES = (*OURS, *_ENVIRONMENT, "<frozen ", "<internal>")
 """One of Megatron Bridge's compiled dependencies runs code with the last name at the process's exit."""
+_MEGATRON_PACKAGE = re.compile("/megatron/(core|bridge|training|legacy|post_training|energon|inference|rl)/")
+
+
+def is_editable(file: str) -> bool:
+    """Whether `file` belongs to neither perdure, the standard library nor an installed package. Reads no file."""
+    return not file.startswith(_LIBRARY_PREFIXES) and not is_installed(file)
 
 
 def is_library(file: str) -> bool:
-    """Whether `file` belongs to perdure, the standard library or an installed package. Reads no file."""
-    return file.startswith(_LIBRARY_PREFIXES) or is_installed(file)
+    """Whether `file` is not editable, or is a module of Megatron. For a process that runs `file`."""
+    return not is_editable(file) or _is_imported_from_megatron(file)
+
+
+def _is_imported_from_megatron(file: str) -> bool:
+    """Whether this process has imported `file` as a part of `megatron`. A user's directory may have that name too."""
+    for match in re.finditer("/(?=megatron/)", file):
+        name = file[match.end() :].removesuffix(".py").removesuffix("/__init__").replace("/", ".")
+        if getattr(sys.modules.get(name), "__file__", None) == file:
+            return True
+    return False
+
+
+def megatron_checkout_in(stack: Iterable[str]) -> set[str]:
+    """Return the files of a checkout of Megatron among those of another process's stack, which begins innermost.
+
+    Only the paths are known. They show nothing if the script itself has such a path, as in `~/megatron/training`.
+    """
+    editable = [file for file in stack if is_editable(file) and not file.startswith("<")]
+    if not editable or _MEGATRON_PACKAGE.search(editable[-1]):
+        return set()
+    return set(filter(_MEGATRON_PACKAGE.search, editable))
 
 
 def is_framework(file: str) -> bool:
@@ -38,9 +71,9 @@ def is_generated(file: str, function: str) -> bool:
     return file == "<string>" and function in ("__init__", "<lambda>")
 
 
-def is_user_frame(file: str, function: str) -> bool:
-    """Whether a frame is at a line that the user has written."""
-    return not is_library(file) and not is_generated(file, function)
+def is_editable_frame(file: str, function: str) -> bool:
+    """Whether a frame is at a line that the user may have written."""
+    return is_editable(file) and not is_generated(file, function)
 
 
 def is_installed(path: str | Path) -> bool:

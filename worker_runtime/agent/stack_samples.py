@@ -35,7 +35,7 @@ from ...protocol.reports.stacks import (
     Thread,
     bounded,
 )
-from ...protocol.user_code import is_library
+from ...protocol.user_code import is_editable, megatron_checkout_in
 from ..shared.beat_page import W_OBSERVED_PID, W_OBSERVED_ROUND
 from .context import AgentContext
 from .processes.locating import ANSWER_S, find_spy, spy_threads
@@ -181,7 +181,9 @@ def stack_of(threads: Sequence[Thread], *, all_threads: bool) -> Stack:
     main = tuple(takewhile(lambda frame: not frame.file.startswith(_FORK_SERVER), threads[0])) or threads[0]
     main = main or (Frame("", 0, "no Python frame"),)
     others = sorted(thread for thread in threads[1:] if thread and not _is_own(thread)) if all_threads else ()
-    users = (frame for frame in main if frame.file and not frame.file.startswith("<") and not is_library(frame.file))
+    megatron = megatron_checkout_in(frame.file for frame in main)
+    editable = (frame for frame in main if frame.file and not frame.file.startswith("<") and is_editable(frame.file))
+    users = (frame for frame in editable if frame.file not in megatron)
     return Stack(next(users, main[0]), (main, *others))
 
 

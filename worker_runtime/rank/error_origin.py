@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from ...protocol.faults import MEMORY_TEXT, ErrorOrigin
-from ...protocol.user_code import is_user_frame
+from ...protocol.user_code import is_editable_frame
 
 _LOADER_FILE = re.compile("/torch/utils/data/|/torchdata/|/worker_runtime/training/data/")
 
@@ -54,7 +54,7 @@ def worker_error_in(message: str) -> WorkerError | None:
         return None
     place = None
     for file, line, function in _FRAME.findall(last_traceback[: last_line.start()]):
-        if is_user_frame(file, function):
+        if is_editable_frame(file, function):
             place = f"{file}:{line}"
     return WorkerError(name, last_traceback[last_line.end() :].rstrip(), place)
 

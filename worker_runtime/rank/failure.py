@@ -21,7 +21,7 @@ from ...protocol.host.notes import described
 from ...protocol.host.text import USER_TEXT_LIMIT, clean, clip
 from ...protocol.names import Slot
 from ...protocol.optional.parts import PARTS, OptionalPart
-from ...protocol.user_code import OURS, is_generated, is_library
+from ...protocol.user_code import OURS, is_editable_frame, is_generated, is_library
 from ..collectives.occupied_gpu import finds_gpu_occupied
 from ..collectives.sticky_errors import DeviceAnswer, ask_devices
 from ..collectives.teardown import ProcessUnusable
@@ -42,7 +42,7 @@ def name_of_frame(frame: FrameType) -> str:
 
 
 def is_user_code(code: CodeType) -> bool:
-    """Whether `code` belongs to neither perdure, the standard library nor an installed package."""
+    """Whether `code` belongs to neither perdure, the standard library, an installed package nor Megatron."""
     return not is_library(code.co_filename)
 
 
@@ -101,11 +101,12 @@ def _error_before_cleanup(error: BaseException) -> BaseException:
 
 
 def place_of_error(error: BaseException) -> str:
-    """Like `user_place`, for the frames in the traceback."""
+    """Like `user_place`, for the frames in the traceback. A checkout of Megatron counts, because it may be edited."""
     lines = dict(traceback.walk_tb(error.__traceback__))
     if not lines:
         return ""
-    frame = max(reversed(lines), key=_relevance)
+    editable = (frame for frame in reversed(lines) if is_editable_frame(frame.f_code.co_filename, frame.f_code.co_name))
+    frame = next(editable, None) or max(reversed(lines), key=_relevance)
     return clean(f"{frame.f_code.co_filename}:{lines[frame]}")
 
 

@@ -21,7 +21,7 @@ from ...protocol.messages.agent_rank import Enter
 from ...protocol.optional.switches import RESUME_CHECK
 from ...protocol.reports.loaded_code import REPLACED, LoadedCode
 from ...protocol.training import start_time_of
-from ...protocol.user_code import is_library
+from ...protocol.user_code import is_editable
 
 FILES_PER_REPORT = 30
 """A message has room for this many of the longest paths. Ranks other than 0 send only one."""
@@ -130,7 +130,7 @@ class SourceFiles:
 
 
 def _is_users_source(path: str) -> bool:
-    return not is_library(path) and path.endswith(".py") and path.isprintable()
+    return is_editable(path) and path.endswith(".py") and path.isprintable()
 
 
 def _was_loaded_before(attributes: dict[str, Any], status: os.stat_result) -> bool:

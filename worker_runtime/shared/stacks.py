@@ -16,7 +16,7 @@ from itertools import pairwise
 from typing import NamedTuple
 
 from ...protocol.host.syscalls import memfd_create
-from ...protocol.user_code import OURS, is_framework, is_library, is_user_frame
+from ...protocol.user_code import OURS, is_editable, is_editable_frame, is_framework, megatron_checkout_in
 
 _FILE_NAME = "perdure-stacks"
 
@@ -77,21 +77,30 @@ def _main_frames(printed: str) -> list[tuple[str, str, str]]:
     return _FRAME.findall(threads[-1]) if threads else []
 
 
+def _depth_of_user(frames: list[tuple[str, str, str]]) -> int:
+    """Return the index of the innermost frame in the user's code, or else 0."""
+    megatron = megatron_checkout_in(file for file, _, _ in frames)
+    for depth, (file, _, function) in enumerate(frames):
+        if is_editable_frame(file, function) and file not in megatron:
+            return depth
+    return 0
+
+
 def main_thread_of(printed: str) -> MainFrame:
     """Return the main thread's innermost frame in the user's code, or else its innermost frame, from a dump."""
     frames = _main_frames(printed)
     if not frames:
         return MainFrame()
-    file, line, function = next((each for each in frames if is_user_frame(each[0], each[2])), frames[0])
+    file, line, function = frames[_depth_of_user(frames)]
     return MainFrame(f"{file}:{line}", function)
 
 
 def framework_call_of(printed: str) -> MainFrame:
     """Return the innermost frame in a framework, such as Megatron, that the frame of `main_thread_of` has called."""
     frames = _main_frames(printed)
-    depth = next((index for index, each in enumerate(frames) if is_user_frame(each[0], each[2])), 0)
-    for file, line, function in frames[:depth]:
-        if is_framework(file):
+    megatron = megatron_checkout_in(file for file, _, _ in frames)
+    for file, line, function in frames[: _depth_of_user(frames)]:
+        if is_framework(file) or file in megatron:
             return MainFrame(f"{file}:{line}", function)
     return MainFrame()
 
@@ -109,10 +118,11 @@ def library_call_of(stacks: str) -> MainFrame | None:
     """
     main_thread = stacks.partition("\n\n")[0]
     frames: list[tuple[str, str, str]] = _FRAME.findall(main_thread)
+    megatron = megatron_checkout_in(file for file, _, _ in frames)
     for file, line, function in frames:
         if file.startswith(OURS):
             continue
-        if not is_library(file):
+        if is_editable(file) and file not in megatron:
             return None
         return MainFrame(f"{file}:{line}", function)
     return None

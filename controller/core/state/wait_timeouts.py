@@ -26,7 +26,8 @@ def explain_wait_timeout(round: RoundState, positions: Mapping[int, Position]) -
     def is_cleared(position: Position) -> bool:
         if position.trouble == STOPPED:
             return False
-        return position.place in places or bool(position.begun) or position.in_collective or position.step > step
+        is_at_same_line = position.place in places or position.framework_place in places
+        return is_at_same_line or bool(position.begun) or position.in_collective or position.step > step
 
     cleared = timed_out.keys() | {rank for rank, position in positions.items() if is_cleared(position)}
     others = sorted(round.assignments.keys() - cleared)

@@ -3,7 +3,7 @@
 import re
 from typing import NamedTuple
 
-from ....protocol.user_code import is_user_frame
+from ....protocol.user_code import is_editable_frame
 from ...shared.peer_errors import blames_a_peer, with_nccl_reason
 
 _PREFIX = re.compile(r"^\[(?:\w+ )?rank ?\d+\]:? ?", re.MULTILINE)
@@ -72,7 +72,7 @@ def exception_of(stderr: str) -> LastException | None:
 
 
 def _is_users(frame: re.Match[str]) -> bool:
-    return not _LIBRARY.search(frame["file"]) and is_user_frame(frame["file"], frame["function"] or "")
+    return not _LIBRARY.search(frame["file"]) and is_editable_frame(frame["file"], frame["function"] or "")
 
 
 def _text_of(error: re.Match[str]) -> str:

@@ -10,7 +10,7 @@ import types
 from collections.abc import Generator
 from contextlib import contextmanager
 
-from ....protocol.user_code import is_library
+from ....protocol.user_code import is_editable
 
 _EDITED_MEANWHILE = -1
 
@@ -32,7 +32,7 @@ class PreloadedFiles:
         yield
         for name in sys.modules.keys() - known:
             file = _file_of(sys.modules[name])
-            if file is None or is_library(file):
+            if file is None or not is_editable(file):
                 continue
             changed_ns = _changed_ns(file)
             is_new = changed_ns is not None and began_ns <= changed_ns <= time.time_ns()
