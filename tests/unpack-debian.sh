@@ -1,8 +1,14 @@
 #!/usr/bin/env bash
-# unpack-debian.sh RELEASE DIRECTORY PACKAGE...
+# unpack-debian.sh [--whole] RELEASE DIRECTORY PACKAGE...
 # Unpacks packages of a Debian release and their dependencies into DIRECTORY/root, from the mirror that apt uses.
 # Installs nothing, and leaves apt's own state unchanged. Does nothing if DIRECTORY already has these packages.
+# Of this machine's own release, it leaves out the dependencies that are installed, except with --whole.
 set -euo pipefail
+is_whole=false
+if [ "$1" = --whole ]; then
+    is_whole=true
+    shift
+fi
 release=$1
 directory=$(realpath -m "$2")
 shift 2
@@ -16,7 +22,7 @@ apt=$directory/apt
 rm -rf "$apt" "$directory/root" "$directory/unpacked"
 mkdir -p "$apt"/{lists,archives}/partial "$directory/root"
 echo "deb [signed-by=/usr/share/keyrings/debian-archive-keyring.gpg] $mirror $release main" >"$apt/sources.list"
-if [ "$release" = "$own_release" ]; then
+if [ "$release" = "$own_release" ] && ! $is_whole; then
     cp /var/lib/dpkg/status "$apt/status"
 else
     : >"$apt/status" # another release needs all of its own libraries
