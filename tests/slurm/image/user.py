@@ -1,4 +1,4 @@
-"""A user without root on the login node of the test cluster, who has Apptainer and the image of install.sh, but no perdure.
+"""A user without root on the test cluster, who has Apptainer and the image of install.sh, but no perdure.
 
 This opens that user's shell, in a new home directory that has a copy of this checkout in `perdure/`:
 
