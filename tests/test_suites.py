@@ -399,3 +399,11 @@ def test_the_command_for_real_gpus_uses_the_users_own_environment(checkout):
     assert f"TESTS_CUDA_PYTHON={checkout.directory}/own/bin/python" in done.stdout, done.stderr
     assert "PERDURE_VENV" not in done.stdout
     assert checkout.cuda_installations() == []
+
+
+def test_the_help_of_the_stub_installs_nothing(tmp_path):
+    (tmp_path / "bin").mkdir()
+    stub = shutil.copy(ROOT / "bin/stub", tmp_path / "bin")  # this copy has no installers beside it
+    done = subprocess.run([stub, "--help"], stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=60)
+    assert (done.returncode, done.stderr) == (0, "")
+    assert "bin/stub COMMAND" in done.stdout
