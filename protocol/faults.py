@@ -218,6 +218,10 @@ class Fault(msgspec.Struct, frozen=True, omit_defaults=True):
         return self.device_error is DeviceError.FAILED
 
     @property
+    def is_end_of_data(self) -> bool:
+        return self.origin in (ErrorOrigin.END_OF_DATA, ErrorOrigin.END_OF_STREAM)
+
+    @property
     def signature(self) -> str:
         """The key that identifies a repeated failure: kind, error, code and place, but not slot, step or message."""
         return ":".join((self.kind.value, self.error, str(self.code), self.place))

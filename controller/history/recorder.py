@@ -320,6 +320,7 @@ class HistoryRecorder:
             interpreter_runs=fault.interpreter_runs,
             reused=fault.reused,
             of_job=fault.of_job,
+            origin=fault.origin,
             is_gpu_occupied=fault.is_gpu_occupied,
             timeout=fault.timeout,
             exit=end,

@@ -15,7 +15,7 @@ from typing import Any
 
 import msgspec
 
-from ...protocol.faults import ExpiredTimeout
+from ...protocol.faults import ErrorOrigin, ExpiredTimeout
 from ...protocol.lost_work import Setback
 from ...protocol.run_files.versions import HISTORY_VERSION
 
@@ -168,6 +168,7 @@ class RankFailure(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     interpreter_runs: bool = False
     reused: bool = False
     of_job: bool = False
+    origin: ErrorOrigin | None = None
     is_gpu_occupied: bool = False
     timeout: ExpiredTimeout | None = None
     exit: ProcessEnd | None = None

@@ -111,7 +111,7 @@ def describe_incidents(setbacks: Sequence[IncidentCost], run_dir: str) -> tuple[
         is_bug = times > 1 and kind not in _NODE_KINDS and (has_moved or not has_peers)
         if cause.peer_error:
             return Remedy.FIX_OTHER_CAUSE, "check the network, because no rank failed by itself"
-        if action := of_bad_steps.get(cause) or _action_for_hang(setback):
+        if action := of_bad_steps.get(cause) or _action_for_hang(setback) or _action_for_data(cause):
             return Remedy.FIX_OTHER_CAUSE, action
         is_io_error = kind is FaultKind.EXCEPTION and _IO_ERROR.search(cause.message) is not None
         if is_io_error and (is_bug or cause.node not in repeated or cause in excused):
@@ -193,6 +193,12 @@ def _action_for_hang(setback: IncidentCost) -> str | None:
         return "find out who stopped the rank"
     if _is_deadlock(setback):
         return "fix the program, whose ranks call their collectives in different orders"
+    return None
+
+
+def _action_for_data(cause: RankFailure) -> str | None:
+    if as_fault(cause).is_end_of_data:
+        return "check that the loader can read all its data, add data, or train fewer steps"
     return None
 
 

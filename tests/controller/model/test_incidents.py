@@ -8,7 +8,7 @@ from perdure.cli.launch.bad_nodes import bad_nodes
 from perdure.controller.history.reader import HistoryReader
 from perdure.controller.history.records import AttemptEnded
 from perdure.controller.model.build import build_model
-from perdure.protocol.faults import Fault, FaultKind
+from perdure.protocol.faults import ErrorOrigin, Fault, FaultKind
 from perdure.protocol.messages.controller_agent import SlotPhase
 from perdure.protocol.names import Slot
 from perdure.protocol.reports.checked_step import REJECTED, CheckedStep
@@ -94,6 +94,12 @@ def test_the_nodes_to_exclude_do_not_depend_on_the_wording_of_the_advice(tmp_pat
     ended = replace(model, incidents=incidents, end=AttemptEnded(0.0, 1, "failed"))
     advice = node_advice(ended, HistoryReader(tmp_path).read()[-1], tmp_path)
     assert advice.partition("--exclude=")[2].split() == nodes
+
+
+@pytest.mark.parametrize("origin", [ErrorOrigin.END_OF_DATA, ErrorOrigin.END_OF_STREAM])
+def test_the_end_of_the_data_is_no_bug(tmp_path, origin):
+    incidents = model_of(tmp_path, [{"error": "StopIteration", "origin": origin}] * 2).incidents
+    assert incidents[-1].action == Mentions("add data")
 
 
 @pytest.mark.parametrize("fault", [{"kind": FaultKind.BARRIER_LATE, "error": ""}, {"error": REJECTED}])

@@ -69,6 +69,8 @@ def _end(job: JobState, blame: RootCause, reason: str, timeout: ExpiredTimeout |
         suspect_nodes.avoid_suspect(job, blame)
     is_error = blame.cause.fault.kind in (FaultKind.EXCEPTION, FaultKind.EXIT)
     has_checkpoint = job.round.resumes_from is not None or resumable.last_step(job) >= 0
+    if blame.cause.fault.is_end_of_data:
+        reason += "; the data has ended before the last step"
     if is_error and has_checkpoint:
         reason += "; after a fix, the same command continues from the latest checkpoint"
     reason += skips.advice_for_fault(job, blame.cause.fault)

@@ -151,6 +151,7 @@ def test_the_end_of_the_data_gets_one_retry_and_blames_no_checkpoint(error):
     core = trained(earlier=(60, 80))
     assert fail_to_the_end(core, -1, error, origin=ErrorOrigin.END_OF_DATA) == [(80, "durable")] * 2
     assert (core.ending[0], core.logged("struck")) == (ExitCode.NO_PROGRESS, [])
+    assert "the data has ended" in core.state.reason
 
 
 @pytest.mark.parametrize(
@@ -161,3 +162,4 @@ def test_data_that_cannot_be_built_or_read_is_retried_and_blames_no_checkpoint(e
     resumes = fail_to_the_end(core, -1, error, origin=origin)
     assert len(resumes) > 2
     assert (set(resumes), core.logged("struck")) == ({(80, "durable")}, [])
+    assert ("the data has ended" in core.state.reason) == (origin is ErrorOrigin.END_OF_STREAM)
