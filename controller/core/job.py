@@ -202,6 +202,7 @@ _IN_EVERY_PHASE = (
     Rule(deaths.decide, when=lambda job: job.deaths),
     Rule(file_systems.review, when=lambda job: job.file_systems.needs_review),
     Rule(stalled_nodes.exclude_if_not_restarted, when=lambda job: _STALLED_NODE in job.timers, on_timer=_STALLED_NODE),
+    Rule(risk.log_held_line, when=lambda job: job.risk.held, on_timer=Timer.RISK),
     Rule(unkillable.give_up, when=lambda job: job.roster.ending and job.phase not in ENDING),
     Rule(node_health.empty_defective_slots, when=lambda job: job.roster.defective),
     Rule(evictions.decide, when=lambda job: job.evictions),

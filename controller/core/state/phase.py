@@ -77,6 +77,8 @@ class Timer(str, Enum):
     """Deadline for a report that a restarted unmodified script has resumed, while it waits to overwrite a file."""
     COMPARISON = "comparison"
     """Deadline for the other ranks to compare the steps that a resume repeats, after the first one has."""
+    RISK = "risk"
+    """End of the wait for the automatic intervals, which the first line on the work at risk states."""
     REJECTIONS = "rejections"
     """End of the interval in which the ranks' rejected results of one step are collected."""
     BARRIER = "barrier"

@@ -120,13 +120,13 @@ class Situation(msgspec.Struct, frozen=True):
 
 
 class HeldLine(msgspec.Struct, frozen=True):
-    """The job's first line, while it waits for the automatic intervals. since: when it began to wait."""
+    """The job's first line, while it waits for the automatic intervals."""
 
+    situation: Situation
     text: str
     level: str
     process_steps: int | None
     node_steps: int | None
-    since: float
 
 
 class RiskState(msgspec.Struct):

@@ -207,7 +207,8 @@ def with_readmes_line(job, events, env):
 def fault_before(job, gpus, step, failing_gpus=()):
     """Release rank 0 into a fault before `step`. Return its node, and the earliest step that `AT_RISK` allows."""
     node = node_of(job, f"hold:0:{step}")
-    risks = until(lambda: job.log("at_risk"), job.story)
+    # The held job never learns its automatic intervals, so the first line comes only after the time of 60 steps.
+    risks = until(lambda: job.log("at_risk"), job.story, WITHIN_S)
     assert "Bridge writes the checkpoints itself" in risks[0]["text"]
     for index in failing_gpus:
         gpus.xid(index, 79, node=node)

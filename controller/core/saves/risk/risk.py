@@ -22,7 +22,7 @@ from .....protocol.log_events.checkpoints import AtRiskEvent
 from .....protocol.optional.parts import OptionalPart
 from .....protocol.reports.risk import MOST_PROVISIONAL_STEPS, Gap, Protection, ReplicaReach, RiskReport
 from ...state.job_state import JobState
-from ...state.phase import ENDING
+from ...state.phase import ENDING, Timer
 from ...state.risk import HeldLine, Promise, RoundRisk, Situation, Source, WorkAtRisk
 from ..tiers import implied_tier, replication_time
 from ..tracking import speeds
@@ -142,33 +142,31 @@ def _log_if_new(job: JobState, facts: RoundRisk, risk: Risk) -> None:
     text = risk.describe(facts.step_s)
     if _has_automatic_interval(job, risk.node):
         text += f"; the automatic interval grows while no fault occurs, so see {job.recommended('status')} later"
-    since = job.now
-    if job.risk.held is not None:
-        since = job.risk.held.since
-    job.risk.held = HeldLine(text, level, risk.process.steps, risk.node.steps, since)
-    if _awaits_intervals(job, facts, risk, job.now - since):
+    job.risk.held = HeldLine(situation, text, level, risk.process.steps, risk.node.steps)
+    if _awaits_intervals(job, facts, risk):
+        if Timer.RISK not in job.timers:
+            job.arm(Timer.RISK, HOLD_S + MOST_PROVISIONAL_STEPS * (facts.step_s or 0.0))
         return
-    job.risk.logged.add(situation)
-    job.risk.logged_steps = risk.process.steps, risk.node.steps
     log_held_line(job)
 
 
 def log_held_line(job: JobState) -> bool:
     line = job.risk.held
     job.risk.held = None
+    job.disarm(Timer.RISK)
     if line is not None:
+        job.risk.logged.add(line.situation)
+        job.risk.logged_steps = line.process_steps, line.node_steps
         job.log(AtRiskEvent(line.text, level=line.level, process_steps=line.process_steps, node_steps=line.node_steps))
     return False
 
 
-def _awaits_intervals(job: JobState, facts: RoundRisk, risk: Risk, waited_s: float) -> bool:
+def _awaits_intervals(job: JobState, facts: RoundRisk, risk: Risk) -> bool:
     if job.risk.logged or facts.protection is None or not facts.protection.is_provisional:
         return False
     if job.phase in ENDING or job.round.transfers.tier_obstacle is not None:
         return False
-    if {risk.process.source, risk.node.source}.isdisjoint((Source.STANDBY, Source.LOCAL)):
-        return False
-    return waited_s < HOLD_S + MOST_PROVISIONAL_STEPS * (facts.step_s or 0.0)
+    return not {risk.process.source, risk.node.source}.isdisjoint((Source.STANDBY, Source.LOCAL))
 
 
 def _deserves_repeat(job: JobState, risk: Risk, step_s: float | None) -> bool:
@@ -207,6 +205,8 @@ def assess(job: JobState) -> Risk | None:
 
     gap = facts.first_gap
     is_warning = gap is not None and gap not in _CHOSEN_GAPS
+    if gap is Gap.OWN_CHECKPOINTS:  # standby or local checkpoints make up for that
+        is_warning = process.source is Source.DURABLE and not protection.standby_steps
     if process.source is Source.DURABLE and facts.standby_obstacles:
         is_warning = True
     if node.steps is None and not protection.is_hand_written:

@@ -104,7 +104,7 @@ def test_the_first_line_waits_for_the_automatic_intervals():
     assert core.logged("at_risk") == [Mentions("up to 4 steps")]
 
 
-@pytest.mark.parametrize("event", [CoreHarness.stop_at_once, lambda core: core.do(Tick(), after_s=151)])
+@pytest.mark.parametrize("event", [CoreHarness.stop_at_once, CoreHarness.wait])
 def test_a_job_that_ends_or_stalls_before_its_intervals_are_known_has_the_line_too(event):
     core = measured(SHARDED, standby_steps=1, is_provisional=True)
     report_standbys(core, 7, is_provisional=True)
@@ -200,6 +200,12 @@ def test_a_frameworks_own_checkpoints_have_its_interval():
     settings = {**LOCAL, "save": None, "save_interval": None}
     core = measured(gaps, settings=settings, durable_steps=2000, has_local_tier=False)
     assert core.logged("at_risk") == [Mentions("2000 steps", "Bridge")]
+
+
+@pytest.mark.parametrize(("standby_steps", "is_warning"), [(0, True), (3, False)])
+def test_a_frameworks_own_checkpoints_need_a_warning_only_without_standbys(standby_steps, is_warning):
+    core = measured({Gap.OWN_CHECKPOINTS: "Bridge writes the checkpoints itself"}, standby_steps=standby_steps)
+    assert risk.assess(core.job.state).is_warning == is_warning
 
 
 def test_a_lost_state_is_explained_only_by_what_applies_to_its_rank():
