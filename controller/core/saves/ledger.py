@@ -140,7 +140,8 @@ def carry(job: JobState, save: SaveId, tier: Tier, worth_s: float) -> None:
     carried_writes.begin(job, record, tier, worth_s)
     if tier is outcomes.storing_tier(job):
         outcomes.note_begun(job, save)
-    job.saves.tallies[tier].note(record.function, record.step, tried=True)
+    if record.kind is not CheckpointKind.STANDBY:
+        job.saves.tallies[tier].note(record.function, record.step, tried=True)
     _count_for_round(job, record, job.round)
 
 
@@ -333,8 +334,6 @@ def _complete(
     """Handle a checkpoint whose shards are all written on `tier`. `agent` reported the last one."""
     assert len(record.on[tier].digests) == record.world_size, "a checkpoint is complete with one shard for each rank"
     record.on[tier].move_to(TierState.COMPLETE)
-    if record.kind is CheckpointKind.STANDBY:  # the summary does not miss an incomplete one
-        job.saves.tallies[tier].note(record.function, record.step, tried=True)
     if round is not None:
         _count_for_round(job, record, round)
     if round is not None or record.on[tier].is_carried:
@@ -348,6 +347,11 @@ def _complete(
         _complete_locally(job, record, is_of_round=round is not None)
 
 
+def _count_as_saved(job: JobState, record: CheckpointRecord, tier: Tier) -> None:
+    """A standby checkpoint counts as tried only now, because the job gives up those that it does not need."""
+    job.saves.tallies[tier].note(record.function, record.step, tried=record.kind is CheckpointKind.STANDBY, saved=True)
+
+
 def _complete_locally(job: JobState, record: CheckpointRecord, *, is_of_round: bool) -> None:
     """Handle a checkpoint that is complete on the local tier, where it needs no commit."""
     tier = Tier.LOCAL
@@ -358,7 +362,7 @@ def _complete_locally(job: JobState, record: CheckpointRecord, *, is_of_round: b
     if tier is outcomes.storing_tier(job):
         outcomes.note_stored(job, record.save)
     if record.ours:
-        job.saves.tallies[tier].note(record.function, record.step, saved=True)
+        _count_as_saved(job, record, tier)
     amount = f"{counted(record.world_size, 'rank')}, {size(record.local.nbytes)}"
     text = f"{record.save} is complete on the local tier: {amount}; after {record.local.seconds:.2f} s"
     if local_log.admit(job, record):
@@ -683,7 +687,7 @@ def _note_new_commit(job: JobState, record: CheckpointRecord, report: SaveReport
     _log_commit(job, record, max(record.durable.seconds, report.seconds))
     node_failures.note_committed(job, record.save)
     if record.ours:
-        job.saves.tallies[Tier.DURABLE].note(record.function, record.step, saved=True)
+        _count_as_saved(job, record, Tier.DURABLE)
         lead_time.note_stored(job, record.durable.seconds + report.seconds)
     # Extra checkpoints do not accumulate, and none follows the last one.
     if record.ours and not record.is_extra and not record.is_last:

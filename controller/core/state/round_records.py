@@ -305,6 +305,8 @@ class RoundStandbys(msgspec.Struct):
     """Whether the ranks have reported that they keep any."""
     ranks: dict[SaveId, set[int]] = {}
     """The ranks that have begun to write each one after a fault."""
+    logged_step: int | None = None
+    """The step of the newest one that the log has announced."""
     is_checked: bool = False
     """Whether all ranks have left the round, so that `objection` is final."""
     objection: str | None = None

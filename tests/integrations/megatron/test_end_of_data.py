@@ -90,6 +90,7 @@ def check_chain(run):
     job = ended(5, 0)
     assert not job.log("fault")
     assert "on test set" in job.output()
+    assert "the training continues" not in job.output()
     assert checkpoint_files(job) == files
     assert resumed_from(job) == [0, 5]
     first, second = reports(job, "end")
@@ -97,6 +98,9 @@ def check_chain(run):
 
     job = ended(9, ExitCode.NO_PROGRESS)
     assert "StopIteration" in job.output()
+    assert "the data has ended" in job.output()
+    assert "fix the program" not in job.output()
+    assert "without the fork server" not in job.output()
     assert len(job.log("fault")) <= 3
     assert files.items() <= checkpoint_files(job).items()
     assert min(resumed_from(job)[1:]) == 5

@@ -232,6 +232,8 @@ def _brief_without_comparison(job: JobState, check: ResumeCheck, *, has_remarks:
     if has_remarks or check.comparison not in (Comparison.NO_RECORD, Comparison.SAME_INPUTS):
         return None
     step = check.resumed_step
+    if job.script.phase.is_finished and job.script.phase.step == step:
+        return f"the training has already finished at step {step}"
     text = f"the training continues from step {step}; step {step + 1} has no earlier loss to compare with"
     if check.detail:
         text += f" ({check.detail})"

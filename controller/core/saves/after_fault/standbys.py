@@ -47,8 +47,14 @@ def on_abort(job: JobState) -> None:
 
 
 def _announce(job: JobState, save: SaveId) -> None:
-    if _is_newest(job, save) and trust.objection_to_standbys(job) is None:
-        job.log(StandbyEvent(f"saving step {save.step}, which all ranks have kept in host memory", step=save.step))
+    if not _is_newest(job, save) or trust.objection_to_standbys(job) is not None:
+        return
+    standbys = job.round.standbys
+    text = f"saving step {save.step}, which all ranks have kept in host memory"
+    if standbys.logged_step is not None:
+        text += f", instead of step {standbys.logged_step}"
+    standbys.logged_step = save.step
+    job.log(StandbyEvent(text, step=save.step))
 
 
 def _is_newest(job: JobState, save: SaveId) -> bool:

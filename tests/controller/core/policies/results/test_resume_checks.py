@@ -10,7 +10,7 @@ from perdure.controller.core.state.commands import Log
 from perdure.controller.core.state.events import ReplicasCompared
 from perdure.controller.core.state.phase import JobPhase, Timer
 from perdure.controller.core.state.replicas import ReplicaMismatch
-from perdure.protocol.control.script_requests import FrameworkCheckpoint
+from perdure.protocol.control.script_requests import FrameworkCheckpoint, TrainingPhase
 from perdure.protocol.exactness import Exactness
 from perdure.protocol.exit_codes import ExitCode
 from perdure.protocol.reports.rescue import RescueOffer
@@ -68,6 +68,14 @@ def test_a_resume_that_has_repeated_no_loss_is_no_doubt_on_the_console(compariso
     assert line.fields["result"] == "unverified"
     plain = "the training continues from step 10; step 11 has no earlier loss to compare with"
     assert (line.brief or line.text).startswith(plain) == is_plain
+
+
+def test_a_finished_training_is_not_said_to_continue():
+    job = Resumed()
+    job.do(TrainingPhase(job.index, has_ended=True, step=10, may_be_training=True))
+    job.all_compare("no_record")
+    [line] = [line for line in job.commands if isinstance(line, Log) and line.event == "resume_check"]
+    assert line.brief == "the training has already finished at step 10"
 
 
 @pytest.mark.parametrize("order", [(0, 1), (1, 0)])

@@ -13,7 +13,7 @@ from perdure.protocol.messages.controller_agent import Phase
 from perdure.protocol.reports.node_health import HealthFinding, Problem
 from perdure.protocol.reports.standby import StandbyCost
 
-from ...harness import RANK
+from ...harness import RANK, last_line
 from ...harness_with_saves import DURABLE, LOCAL, SavingHarness
 from .rescues import leave, offer
 
@@ -94,6 +94,17 @@ def test_a_write_that_begins_before_the_fault_is_known_is_logged_after_it():
     events = [line.event for line in job.commands if isinstance(line, Log) and line.event in ("fault", "standby")]
     assert events == ["fault", "standby"]
     assert job.logged("standby")[0].startswith("saving step 110,")
+
+
+def test_a_standby_that_a_later_one_replaces_is_logged_as_such_and_is_not_missed():
+    job = start()
+    job.fault("n1/0")
+    begin(job, 109)
+    write(job, 110)
+    report(job, 109, SaveEvent.WRITTEN)
+    job.settle()
+    assert job.logged("standby")[1].endswith("instead of step 109")
+    assert last_line(job).endswith("2 of 2 checkpoints committed")
 
 
 @pytest.mark.parametrize("keeps_standbys", [True, False])
