@@ -76,8 +76,9 @@ OPTIONAL_INTERNALS = ("_cleanup_after_pretrain_failure", "_tensorboard_logger")
 BLOCKS = ("ft", "nvrx_straggler", "inprocess_restart", "rerun_state_machine", "train", "checkpoint")
 NVLS = "NCCL_NVLS_ENABLE"
 LOADER_REMEDY = (
-    "return one loader with save_state and restore_state, as Bridge's builder for Energon does from Bridge 0.7 on, "
-    "or make the loader skip the consumed samples"
+    "make the loader skip the samples that context.state.train_state.consumed_train_samples counts in a callback's "
+    "on_data_init_start. Bridge calls a loader's restore_state only for checkpoints that were saved with its "
+    "save_state, so adding these methods does not help with an existing checkpoint"
 )
 
 _hidden = Patches()

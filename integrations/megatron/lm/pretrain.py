@@ -77,7 +77,10 @@ MEGATRON_LM = Internals(
 )
 OPTIONAL_INTERNALS = ("_GLOBAL_TRAIN_STATE", "_TRAIN_START_TIME")
 EVERYWHERE = ("megatron", "__main__")
-LOADER_REMEDY = "make the dataset provider skip args.consumed_train_samples, or load the loader's saved state"
+LOADER_REMEDY = (
+    "make the dataset provider skip get_train_state().consumed_train_samples, or get_args().consumed_train_samples "
+    "before Megatron-LM 0.21"
+)
 
 
 def _module(name: str) -> Any:

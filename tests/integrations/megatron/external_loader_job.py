@@ -2,6 +2,7 @@
 
 loader: "generator" starts over after a resume, and "positioned" skips the consumed samples. "gpu" is like the latter,
     with all tensors on the GPU. "energon" is the real Energon, from the builder of the installed Bridge.
+    "manual" is the example of docs/megatron.md.
 """
 
 import io
@@ -16,13 +17,14 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import perdure.megatron  # noqa: F401  (the launcher looks for this import)
-from perdure.tests.integrations.megatron import bridge_imports, tiny_bridge
+from perdure.tests.integrations.megatron import bridge_imports, manual, tiny_bridge
 
 # isort: split
 import torch
 from megatron.bridge.data.base import DatasetProvider
 
 LENGTH = 16
+ManualsPosition, ManualsLoader = manual.loader_example()
 usual_configuration = tiny_bridge.configuration
 usual_step = tiny_bridge.forward_step
 
@@ -98,6 +100,9 @@ class Provider(DatasetProvider):
     def build_datasets(self, context):
         if self.loader == "energon":
             return energon_loaders(context)
+        if self.loader == "manual":
+            replicas = context.pg_collection.dp
+            return ManualsLoader(batch_of, 2, replicas.rank(), replicas.size()), None, None
         if self.chunks:
             return [self.stream() for _ in range(self.chunks)], None, None
         return self.stream(), None, None
@@ -134,4 +139,4 @@ if __name__ == "__main__":
     loader = options.pop("loader")
     tiny_bridge.configuration = configuration
     tiny_bridge.forward_step = forward_step
-    tiny_bridge.main(options, [Position()])
+    tiny_bridge.main(options, [Position(), ManualsPosition()])

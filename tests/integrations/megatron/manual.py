@@ -27,6 +27,14 @@ def _read_features():
 FEATURES = _read_features()
 
 
+def loader_example():
+    """Run the example of an external loader, and return its classes `Position` and `Loader`."""
+    section = PAGE.read_text().partition("\n### External loaders\n")[2]
+    names = {}
+    exec(section.partition("```python\n")[2].partition("```")[0], names)
+    return names["Position"], names["Loader"]
+
+
 def enable_features(config):
     """Run the statements of all features on Bridge's `config`."""
     from megatron.bridge.training import config as classes

@@ -140,11 +140,12 @@ def test_only_an_external_loader_without_restore_state_must_find_its_position(fo
 # ---- jobs -------------------------------------------------------------------------------------------------------
 
 
-def run(pretrain, loader, faults=(), *, nproc=1, old=False, stop=None, warms_up=False, **blocks):
+def run(pretrain, loader, faults=(), *, nproc=1, old=False, stop=None, warms_up=False, standbys=None, **blocks):
     blocks["train"] = {"train_iters": 8, "exit_interval": stop}
     blocks["checkpoint"] = {"save_interval": 4, "async_save": False} | blocks.get("checkpoint", {})
     given = options("dp", faults, **blocks) | {"loader": loader}
-    job = pretrain(given, nproc=nproc, old=old, script="external_loader_job.py", warm_up_stages=warms_up)
+    settings = {"warm_up_stages": warms_up, "standby_interval": standbys}
+    job = pretrain(given, nproc=nproc, old=old, script="external_loader_job.py", **settings)
     assert job.wait_end(DEADLINE_S) == 0, job.output()[-6000:]
     return job
 
@@ -181,6 +182,23 @@ def test_a_loader_that_starts_over_is_reported_after_a_stop_and_after_a_fault(pr
     job = run(pretrain, loader, KILL, old=old, **blocks)
     assert resumed_from(job) == [0, 2, 4]
     assert findings(job) == (1, 2, STOPPED + OTHER_BATCH)
+    warning = next(line["text"] for line in job.log() if STARTED_OVER in line["text"])
+    assert warning == Mentions("consumed_train_samples", "existing checkpoint")
+
+
+@pytest.mark.fault
+@in_bridge_group
+def test_the_manuals_loader_continues_the_training_of_a_generator(pretrain):
+    job = run(pretrain, "generator", stop=2, standbys=1)
+    assert "there are no standby checkpoints" in job.output()
+    (features,) = (line["text"] for line in job.log() if "resiliency features" in line["text"])
+    assert "standby" not in features
+
+    job = run(pretrain, "manual", KILL)
+    assert resumed_from(job) == [0, 2, 4]
+    assert findings(job) == (0, 0, STOPPED + VERIFIED)
+    assert "no dataloader state" in job.output()
+    assert "restoring dataloader state at iteration 4" in job.output()
 
 
 @pytest.mark.fault
@@ -224,4 +242,6 @@ def test_a_reused_process_and_a_local_checkpoint_know_the_first_batch(pretrain):
 def test_megatron_lm(pretrain, loader, expected):
     arguments = "--save checkpoints --load checkpoints --save-interval 4 --train-iters 8 --dataloader-type external"
     given = {"arguments": f"{arguments} --eval-iters 0", "loader": loader, "faults": KILL}
-    assert findings(lm_jobs.run(pretrain, given, nproc=1)) == expected
+    job = lm_jobs.run(pretrain, given, nproc=1)
+    assert findings(job) == expected
+    assert "get_train_state().consumed_train_samples" in job.output()  # as in tiny_megatron_lm.py

@@ -109,10 +109,16 @@ class MegatronStandbys:
             self._refuse(PACKING_INTERNALS.describe(missing[:1]))
         else:
             self.is_on = True
-            if round.rank == 0:  # the risk has the cause too, but follows only after the first steps
+            # The risk has the cause too, but follows only after the first steps.
+            if round.rank == 0 and self.are_expected:
                 report_detail(f"standby checkpoints use Megatron's local save, because {cause}")
             risk_of(round).expect_boundaries()
             self._report_risk(advice=None)
+
+    @property
+    def are_expected(self) -> bool:
+        """Whether the log may announce them before the loader is built. An external one may lack a state."""
+        return self.is_on and not self._framework.restores_loader
 
     @property
     def _is_requested(self) -> bool:
