@@ -102,7 +102,7 @@ if alive "$workers"; then
     kill -TERM "$workers"
 fi
 
-# Slurm never requeues a job that exits by itself. perdure does, after code 75, a preemption or a killed step.
+# Have the job requeued after code 75, a preemption or a killed step.
 trap '' TERM USR1 # the controller is gone, and a requeue signals this script too
 [ "$code" = 0 ] || perdure requeue --exit-code "$code"
 exit "$code"

@@ -83,6 +83,43 @@ requeue() (
     [ -z "$avoid" ] || insist scontrol update JobId="$job" ExcNodeList="${before:+$before,}$avoid" || true
 )
 
+# Whether Slurm is sure to requeue the job when its script exits. Since 24.05, it does so in the grace time of a
+# preemption with PreemptMode=REQUEUE. Newer releases than those below do too, but `scontrol requeue` does no harm there.
+slurm_requeues_at_exit() {
+    local deadline=$((SECONDS + 600)) config components may_requeue launches partition qos mode
+    is_in_grace && config=$(insist scontrol show config) || return 1
+    setting() { sed -n "s/^$1 *= //p" <<<"$config"; }
+    [[ $(setting SLURM_VERSION) =~ ^(24\.|25\.|26\.05\.[0-4]$) ]] || return 1
+
+    components=$(query '--Format=Requeue:|,BatchFlag:|,Partition:|,QOS:|' | sort -u)
+    [[ $components != *$'\n'* ]] || return 1 # those of a heterogeneous job may differ in their grace time
+    IFS='|' read -r may_requeue launches partition qos _ <<<"$components"
+    # Slurm counts its own requeue as a failed launch, and holds the job after MaxBatchRequeue of them.
+    [ "$may_requeue" = 1 ] && [ "$launches" -lt "$(setting MaxBatchRequeue)" ] || return 1
+
+    mode_of() { insist scontrol --all show "$@" | sed -n 's/.* PreemptMode=\([^ ]*\).*/\1/p'; }
+    if [ "$(setting PreemptType)" = preempt/qos ]; then
+        mode=$(mode_of assoc_mgr flags=qos qos="$qos") # unlike sacctmgr, this needs no route to slurmdbd
+        [ "$mode" != OFF ] || mode=$(setting PreemptMode) # the QOS has no mode of its own
+        mode=${mode/WITHIN,/}
+    else
+        mode=$(mode_of partition "$partition")
+    fi
+    [[ $mode =~ ^((GANG|PRIORITY),)*REQUEUE$ ]]
+}
+is_in_grace() { [[ $(query --states=RUNNING --Format=PreemptTime) == 2* ]]; } # a cancelled job is no longer RUNNING
+
+# Like `requeue`, for a script that is about to exit. Slurm marks a job whose grace time begins, and before 26.05.5 only
+# its requeue at the script's exit removes that mark. After any other, it would requeue the job at its next end too,
+# even after a stop or a completion. But that requeue comes too late for the script to exclude nodes.
+requeue_at_exit() {
+    if slurm_requeues_at_exit && [ -z "$(nodes_to_exclude "$(cat "$@" 2>/dev/null | paste -sd' ')")" ]; then
+        echo "perdure: the job was preempted, so Slurm requeues it when the batch script exits" >&2
+    else
+        requeue "$@"
+    fi
+}
+
 # Given srun's exit code and the run directory of a job without a verdict, requeue the job if srun has killed its
 # training. srun does that if a node returns without its task, or if PMIx loses a client. The next controller finds the
 # file `killed`, and counts a retry. The list of bad nodes may be from an earlier attempt, so it is left out.
@@ -91,17 +128,16 @@ requeue_killed() {
     [ "$(cat "$2/step/begun" 2>/dev/null)" = "$SLURM_JOB_ID-${SLURM_RESTART_COUNT:-0}" ] || return 0
     [ -n "$(query --states=RUNNING)" ] && touch "$2/step/killed" || return 0
     echo "perdure: requeueing the job, because its step was killed (srun's exit code is $1)" >&2
-    requeue /dev/null
+    requeue_at_exit /dev/null
 }
 
 # Given a job's exit code and the files for `requeue`, requeue the job if it should continue. Return that code.
-# With a GraceTime, Slurm preempts a job by signaling its tasks, and does not requeue it if it then exits by itself.
-# A job that was also cancelled is no longer RUNNING.
-is_preempted() { [[ $(query --states=RUNNING --Format=PreemptTime) == 2* ]] || ends_by_preemption; }
+# With a GraceTime, Slurm preempts a job by signaling its tasks, which then exit with 143.
+is_preempted() { is_in_grace || ends_by_preemption; }
 requeue_after() {
     if [ "$1" = 75 ] || { [ "$1" = 143 ] && is_preempted; }; then
         echo "perdure: requeueing the job after exit code $1" >&2
-        requeue "${@:2}"
+        requeue_at_exit "${@:2}"
     fi
     return "$1"
 }

@@ -80,6 +80,112 @@ def test_the_manuals_line_requeues_a_preempted_job(tmp_path):
     assert run_in_job(["bash", "-ec", line], tmp_path, PREEMPTED) == (143, "requeue 7\n")
 
 
+IN_GRACE = {
+    "squeue": """
+        case $* in
+            *--Format=PreemptTime) echo "$PREEMPT_TIME" ;;
+            *--Format=Requeue:*) printf '%s\\n' $COMPONENTS ;;
+            *) echo "(null)" ;;
+        esac""",
+    "scontrol": """
+        case $* in
+            *"show $REFUSED"*) exit 1 ;;
+            "show config") printf '%-23s = %s\\n' MaxBatchRequeue 5 PreemptMode "$CLUSTER" PreemptType "preempt/$TYPE" \\
+                PreemptExemptTime 00:00:00 SLURM_VERSION "$VERSION" ;;
+            "show hostnames"*) tr , '\\n' <<<"$3" ;;
+            *"show partition gr") printf 'PartitionName=gr\\n   OverTimeLimit=NONE PreemptMode=%s\\n' "$PARTITION" ;;
+            *"show assoc_mgr flags=qos qos=low") printf 'QOS=low(2)\\n    PreemptMode=%s\\n    Priority=0\\n' "$QOS" ;;
+            *) echo "$*" ;;
+        esac""",
+}
+"""These print the lines of Slurm 24.11.5, for a job in its grace time."""
+SITE = {
+    "PREEMPT_TIME": PREEMPTED,
+    "COMPONENTS": "1|1|gr|low|",
+    "VERSION": "24.11.5",
+    "TYPE": "partition_prio",
+    "CLUSTER": "CANCEL",
+    "PARTITION": "REQUEUE",
+    "QOS": "CANCEL",
+    "REFUSED": "nothing",
+    "NODES": "a alloc gpu,b idle gpu",
+}
+LEFT_TO_SLURM = ""
+REQUEUED = "requeue 7\n"
+
+
+def calls_in_grace(folder, site, code=143, killed=None):
+    install(COMMANDS | IN_GRACE, folder)
+    environ = {"PATH": f"{folder}:{os.defpath}", "SLURM_JOB_ID": "7", "SLURM_JOB_NODELIST": "a"} | SITE | site
+    done = subprocess.run(requeue_command([folder / "bad"], code, killed), env=environ, capture_output=True, text=True)
+    assert done.returncode == (code or 0)
+    assert ("Slurm requeues it" in done.stderr) == (done.stdout == LEFT_TO_SLURM)
+    return done.stdout
+
+
+@pytest.mark.parametrize("code", [75, 143])
+@pytest.mark.parametrize(
+    ("site", "calls"),
+    [
+        ({}, LEFT_TO_SLURM),
+        ({"VERSION": "23.11.11"}, REQUEUED),
+        ({"VERSION": "24.05.0"}, LEFT_TO_SLURM),
+        ({"VERSION": "25.11.7"}, LEFT_TO_SLURM),
+        ({"VERSION": "26.05.3"}, LEFT_TO_SLURM),
+        ({"VERSION": "26.05.5"}, REQUEUED),
+        ({"VERSION": "26.05.10"}, REQUEUED),
+        ({"PARTITION": "GANG,REQUEUE"}, LEFT_TO_SLURM),
+        ({"PARTITION": "WITHIN,REQUEUE"}, REQUEUED),
+        ({"PARTITION": "GANG,SUSPEND"}, REQUEUED),
+        ({"PARTITION": "CANCEL", "CLUSTER": "REQUEUE", "QOS": "REQUEUE"}, REQUEUED),
+        ({"TYPE": "qos", "CLUSTER": "REQUEUE"}, REQUEUED),
+        ({"TYPE": "qos", "QOS": "WITHIN,REQUEUE", "PARTITION": "CANCEL"}, LEFT_TO_SLURM),
+        ({"TYPE": "qos", "QOS": "WITHIN", "CLUSTER": "REQUEUE"}, REQUEUED),
+        ({"TYPE": "qos", "QOS": "OFF", "CLUSTER": "REQUEUE"}, LEFT_TO_SLURM),
+        ({"TYPE": "qos", "QOS": "OFF"}, REQUEUED),
+        ({"TYPE": "qos", "QOS": "REQUEUE", "CLUSTER": "REQUEUE", "REFUSED": "assoc_mgr"}, REQUEUED),
+        ({"REFUSED": "partition"}, REQUEUED),
+        ({"REFUSED": "config"}, REQUEUED),
+        ({"COMPONENTS": ""}, REQUEUED),
+        ({"COMPONENTS": "0|1|gr|low|"}, REQUEUED),
+        ({"COMPONENTS": "1|4|gr|low|"}, LEFT_TO_SLURM),
+        ({"COMPONENTS": "1|5|gr|low|"}, REQUEUED),  # Slurm would hold it
+        ({"COMPONENTS": "1|1|gr|low| 1|1|gr|low|"}, LEFT_TO_SLURM),
+        ({"COMPONENTS": "1|1|gr|low| 1|1|lo|low|"}, REQUEUED),
+    ],
+)
+def test_a_preempted_job_is_left_to_slurm_only_if_slurm_is_sure_to_requeue_it(site, calls, code, tmp_path):
+    assert calls_in_grace(tmp_path, site, code) == calls
+
+
+def test_slurm_is_not_left_a_job_without_a_preemption_or_a_call_without_an_exit_code(tmp_path):
+    assert calls_in_grace(tmp_path, {"PREEMPT_TIME": "N/A"}, code=75) == REQUEUED
+    assert calls_in_grace(tmp_path, {}, code=None) == REQUEUED
+
+
+def test_a_step_that_is_killed_in_the_grace_time_is_left_to_slurm(tmp_path):
+    (tmp_path / "step").mkdir()
+    (tmp_path / "step" / "begun").write_text("7-0\n")
+    assert calls_in_grace(tmp_path, {}, code=137, killed=tmp_path) == LEFT_TO_SLURM
+
+
+def test_a_preempted_job_requeues_itself_if_it_can_exclude_a_bad_node(tmp_path):
+    (tmp_path / "bad").write_text("a\n")
+    assert calls_in_grace(tmp_path, {}) == f"{REQUEUED}update JobId=7 ExcNodeList=a\n"
+    assert calls_in_grace(tmp_path, {"NODES": "a alloc gpu"}) == LEFT_TO_SLURM
+
+
+@pytest.mark.release
+@pytest.mark.slow
+@pytest.mark.netns
+def test_preemption_by_qos_on_a_cluster_with_accounting(tmp_path):
+    """Runs `tests/slurm/by_qos.py` on a real cluster of its own, without stand-ins."""
+    slurm = Path(__file__).parents[1] / "slurm"
+    tests = [sys.executable, "-m", "pytest", slurm / "by_qos.py", "--suite=release", f"--basetemp={tmp_path}/jobs"]
+    environ = os.environ | {"TMPDIR": "/tmp"}  # munged refuses a socket below a private directory
+    subprocess.run([slurm / "cluster" / "with-accounting.sh", *tests], env=environ, check=True, timeout=800)
+
+
 AWAY = "slurm_load_jobs error: Unable to contact slurm controller (connect failure)"
 TIMED_OUT = "Socket timed out on send/recv operation for job 7"
 REFUSED = "Requested operation is presently disabled for job 7"
@@ -114,7 +220,8 @@ def requeues_with(folder, code, *, squeue=(RUNNING,), scontrol=("",), killed=Non
     ],
 )
 def test_a_requeue_is_repeated_until_it_is_accepted_refused_or_cancelled(squeue, scontrol, requests, tmp_path):
-    assert requeues_with(tmp_path, 75, squeue=squeue, scontrol=scontrol) == requests
+    not_preempted = RUNNING  # the answer to the first query
+    assert requeues_with(tmp_path, 75, squeue=[not_preempted, *squeue], scontrol=scontrol) == requests
 
 
 @pytest.mark.parametrize(

@@ -2,12 +2,16 @@
 
 import re
 import shutil
+import subprocess
 from contextlib import contextmanager
 from datetime import datetime
 
 import pytest
 
+from perdure.launchers.batch_script import LAST, srun_function
+
 from .harness import (
+    OVER,
     TRAINER,
     SlurmJob,
     boot_node,
@@ -20,7 +24,15 @@ from .harness import (
     slurmctld_away,
     until,
 )
-from .readme import _submitted, readme_command, submitted_in_container, submitted_plainly, user_environment
+from .readme import (
+    GRACE_PARTITION,
+    _submitted,
+    preempted,
+    readme_command,
+    submitted_in_container,
+    submitted_plainly,
+    user_environment,
+)
 
 FAST_LOSS = {"PERDURE_HEARTBEAT_INTERVAL": "1", "PERDURE_HEARTBEAT_TIMEOUT": "10"}
 
@@ -28,6 +40,15 @@ FAST_LOSS = {"PERDURE_HEARTBEAT_INTERVAL": "1", "PERDURE_HEARTBEAT_TIMEOUT": "10
 def submitted_for_a_host(job, env, *, nodes, nproc, arguments):
     options = f"--nodes {nodes} --reserves 1 --nproc {nproc} --sbatch exclusive --network-interface lo"
     return _submitted(job, f"perdure slurm {options} train.py {arguments[0]} | sbatch", env)
+
+
+def submitted_with_the_srun_function(job, env, *, nodes, nproc, arguments):
+    """Submit a script with the function that replaces srun in the scripts of NeMo-Run and submitit."""
+    sizes = f"--nproc {nproc} --active-world-size {nodes * nproc}"
+    srun = f"srun --no-kill --wait=0 {LAST} perdure run {sizes} train.py {arguments[0]}"
+    (job.folder / "job.sbatch").write_text(f"#!/bin/bash\n{srun_function()}\n{srun}\n")
+    options = f"--nodes={nodes + 1} --ntasks-per-node=1 --exclusive --open-mode=append"
+    return _submitted(job, f"sbatch {options} job.sbatch", env)
 
 
 def submitted_with(old, new):
@@ -146,6 +167,139 @@ def test_a_job_that_a_preemption_ends_is_requeued_unless_it_was_cancelled_in_its
     slurm("scancel", cancelled.id)
     assert cancelled.wait_end()[0] == "CANCELLED"
     wait_for_requeue(preempted)
+
+
+@pytest.fixture
+def long_grace():
+    """Let every job exit within its grace time, however busy this machine is."""
+    for partition in (GRACE_PARTITION, "ca"):
+        slurm("scontrol", "update", f"PartitionName={partition}", "GraceTime=600")
+    yield
+    for partition in (GRACE_PARTITION, "ca"):
+        slurm("scontrol", "update", f"PartitionName={partition}", "GraceTime=8")
+
+
+def end_after(job, restarts):
+    """Wait until the job has ended or has more than `restarts`. Return its state and its restarts."""
+
+    def outcome():
+        state = job.slurm_state()
+        is_final = state["JobState"] in (*OVER, "PREEMPTED") or int(state["Restarts"]) > restarts
+        return is_final and (state["JobState"], int(state["Restarts"]))
+
+    return until(outcome, job.story)
+
+
+@pytest.mark.parametrize(
+    ("submitted", "state"),
+    [
+        (submitted_plainly, "FAILED"),
+        (submitted_in_container, "COMPLETED"),
+        pytest.param(submitted_plainly, "COMPLETED", marks=pytest.mark.release),
+        pytest.param(submitted_in_container, "FAILED", marks=pytest.mark.release),
+        pytest.param(submitted_for_a_host, "COMPLETED", marks=pytest.mark.release),
+        pytest.param(submitted_for_a_host, "FAILED", marks=pytest.mark.release),
+        pytest.param(submitted_with_the_srun_function, "FAILED", marks=pytest.mark.release),
+    ],
+)
+def test_a_stop_or_a_completion_ends_a_job_that_was_once_preempted(tmp_path, long_grace, submitted, state):
+    with training(tmp_path, submitted, SBATCH_PARTITION=GRACE_PARTITION) as job:
+        with preempted(job):
+            pass
+        job.wait_round(0, size=2, attempt=2)
+        if state == "COMPLETED":
+            (job.folder / "finish").touch()
+        else:
+            subprocess.run(["perdure", "stop", job.run_dir], env=user_environment(), check=True, timeout=150)
+        assert end_after(job, restarts=1) == (state, 1), job.story()
+
+
+WAITS_FOR_PREEMPTION = """\
+#!/bin/bash
+{directives}
+[ ! -e finish ] || exit 0
+srun sh -c 'touch waits-${{SLURM_RESTART_COUNT:-0}}; exec sleep 600'
+touch signalled
+until [ ! -e pause ]; do sleep 0.1; done
+perdure requeue --exit-code 143
+"""
+
+
+@pytest.fixture
+def submit_waiting(submit, tmp_path, long_grace):
+    """Return a function that submits a job without a training. It completes if it starts with a file `finish`."""
+
+    def start(*directives):
+        script = tmp_path / "job.sh"
+        script.write_text(WAITS_FOR_PREEMPTION.format(directives="\n".join(f"#SBATCH {each}" for each in directives)))
+        job = submit(script=script, options=("--open-mode=append",))
+        until((job.folder / "waits-0").exists, job.story)
+        return job
+
+    return start
+
+
+@pytest.mark.release
+@pytest.mark.parametrize(
+    "directives",
+    [["-p gr --array=3"], ["-p gr,ca"], ["-p gr", "hetjob", "-p gr"]],
+    ids=["array", "two-partitions", "heterogeneous"],
+)
+def test_each_kind_of_job_is_requeued_once_for_a_preemption(submit_waiting, directives):
+    slurm("scontrol", "update", "PartitionName=ca", "State=DOWN")  # so that the job does not start there
+    try:
+        job = submit_waiting(*directives)
+        with preempted(job):
+            (job.folder / "finish").touch()
+        assert end_after(job, restarts=1) == ("COMPLETED", 1), job.story()
+    finally:
+        slurm("scontrol", "update", "PartitionName=ca", "State=UP")
+
+
+@pytest.mark.release
+@pytest.mark.parametrize("directives", [["-p ca"], ["-p lo", "hetjob", "-p gr"]], ids=["cancel", "first-without-grace"])
+def test_a_preempted_job_that_slurm_would_not_requeue_is_requeued(submit_waiting, directives):
+    job = submit_waiting(*directives)
+    with preempted(job):
+        (job.folder / "finish").touch()
+        if "-p lo" in directives:  # Slurm does not signal that component
+            until(lambda: job.slurm_state().get("PreemptTime", "").startswith("2"), job.story)
+            slurm("scancel", "--signal=TERM", f"{job.id}+0.0")
+    assert end_after(job, restarts=1) in [("COMPLETED", 1), ("PREEMPTED", 1)], job.story()
+
+
+@pytest.mark.release
+def test_a_job_is_not_held_after_many_preemptions(submit_waiting):
+    job = submit_waiting("-p gr")
+    for restarts in range(1, 7):  # MaxBatchRequeue is 5
+        with preempted(job):
+            pass
+        until((job.folder / f"waits-{restarts}").exists, job.story)
+
+
+@pytest.mark.release
+def test_a_preempted_job_avoids_its_bad_nodes(submit_waiting):
+    job = submit_waiting("-p gr")
+    node = job.slurm_state()["NodeList"]
+    job.run_dir.mkdir()
+    (job.run_dir / "bad-nodes").write_text(f"{node}\n")
+    with preempted(job):
+        pass
+    until((job.folder / "waits-1").exists, job.story)
+    assert job.slurm_state()["ExcNodeList"] == node != job.slurm_state()["NodeList"]
+
+
+@pytest.mark.release
+def test_a_preempted_job_is_requeued_once_although_slurmctld_is_away_at_its_end(submit_waiting):
+    job = submit_waiting("-p gr")
+    (job.folder / "pause").touch()
+    with preempted(job):
+        until((job.folder / "signalled").exists, job.story)
+        (job.folder / "finish").touch()
+        with slurmctld_away():
+            (job.folder / "pause").unlink()
+            until(lambda: "slurmctld does not answer" in job.output.read_text(), job.output.read_text)
+    assert end_after(job, restarts=1) == ("COMPLETED", 1), job.story()
 
 
 def test_a_container_job_whose_script_is_signalled_too_is_not_requeued(tmp_path):

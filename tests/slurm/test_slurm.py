@@ -258,7 +258,7 @@ train()
 
 
 def test_preempted_jobs_are_requeued_and_resume(submit: Callable[..., SlurmJob], tmp_path: Path) -> None:
-    """With a GraceTime, Slurm signals only the tasks, and does not requeue a job that ends within that time."""
+    """With a GraceTime, Slurm signals only the tasks, and the job ends by itself within that time."""
     if not {"gr", "hi"} <= set(slurm("sinfo", "-h", "-o", "%R").split()):
         pytest.skip("this cluster has no partitions gr (with a GraceTime) and hi (that preempts)")
     at_once = submit(options=("--nodes=2", "--partition=lo"), ranks=1, respawn="false")
