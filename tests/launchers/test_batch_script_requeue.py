@@ -90,8 +90,8 @@ IN_GRACE = {
     "scontrol": """
         case $* in
             *"show $REFUSED"*) exit 1 ;;
-            "show config") printf '%-23s = %s\\n' MaxBatchRequeue 5 PreemptMode "$CLUSTER" PreemptType "preempt/$TYPE" \\
-                PreemptExemptTime 00:00:00 SLURM_VERSION "$VERSION" ;;
+            "show config") printf '%-23s = %s\\n' MaxBatchRequeue 5 PreemptMode "$CLUSTER" \\
+                PreemptType "preempt/$TYPE" PreemptExemptTime 00:00:00 SLURM_VERSION "$VERSION" ;;
             "show hostnames"*) tr , '\\n' <<<"$3" ;;
             *"show partition gr") printf 'PartitionName=gr\\n   OverTimeLimit=NONE PreemptMode=%s\\n' "$PARTITION" ;;
             *"show assoc_mgr flags=qos qos=low") printf 'QOS=low(2)\\n    PreemptMode=%s\\n    Priority=0\\n' "$QOS" ;;

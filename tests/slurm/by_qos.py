@@ -1,4 +1,4 @@
-"""Preemption by QOS. These tests need `cluster/with-accounting.sh`, so pytest collects them only by this file's name."""
+"""Preemption by QOS. These tests need `cluster/with-accounting.sh`, so pytest collects them only by name."""
 
 import pytest
 

@@ -44,11 +44,10 @@ def submitted_for_a_host(job, env, *, nodes, nproc, arguments):
 
 def submitted_with_the_srun_function(job, env, *, nodes, nproc, arguments):
     """Submit a script with the function that replaces srun in the scripts of NeMo-Run and submitit."""
-    sizes = f"--nproc {nproc} --active-world-size {nodes * nproc}"
-    srun = f"srun --no-kill --wait=0 {LAST} perdure run {sizes} train.py {arguments[0]}"
+    srun = f"srun --no-kill --wait=0 {LAST} perdure run --nproc {nproc} train.py {arguments[0]}"
     (job.folder / "job.sbatch").write_text(f"#!/bin/bash\n{srun_function()}\n{srun}\n")
     options = f"--nodes={nodes + 1} --ntasks-per-node=1 --exclusive --open-mode=append"
-    return _submitted(job, f"sbatch {options} job.sbatch", env)
+    return _submitted(job, f"sbatch {options} job.sbatch", env | {"PERDURE_ACTIVE_WORLD_SIZE": f"{nodes * nproc}"})
 
 
 def submitted_with(old, new):
