@@ -17,7 +17,7 @@ mount -t tmpfs tmpfs /dev/shm
 
 SLURMLAB_DIR=$(mktemp -d)
 export SLURMLAB_DIR
-trap 'rm -rf "$SLURMLAB_DIR"' EXIT
+trap 'rm -rf "$SLURMLAB_DIR" || rm -rf "$SLURMLAB_DIR"' EXIT # slurmctld may just be saving its state
 bash "$here/slurm-up.sh"
 # shellcheck disable=SC1091
 . "$SLURMLAB_DIR/env"
