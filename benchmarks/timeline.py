@@ -38,7 +38,7 @@ VICTIM = 1
 
 
 def perdure(job: Job, setup: Setup) -> None:
-    """Start a script without a decorator, with the options of the README's first command."""
+    """Start a script without a decorator, with the options of the README's command for a loop."""
     options = [f"--nproc={RANKS}", f"--run-dir={job.folder / 'run'}", f"--save={setup.checkpoints}"]
     options += [f"--save-interval={setup.interval}", "--most-recent-k=3"]
     job.essential.append(job.start([*PERDURE, "run", *options, *setup.trainer(job, "script")]))

@@ -357,6 +357,17 @@ def test_the_readme_links_to_every_page() -> None:
     assert [page.name for page in tracked_in(DOCS, ".md") if f"(docs/{page.name})" not in readme] == []
 
 
+def test_the_readme_has_fewer_than_a_thousand_words() -> None:
+    """Words are counted as by `wc -w`. To make room, move a topic to its page instead of compressing sentences."""
+    assert len((ROOT / "README.md").read_text().split()) < 1000
+
+
+def test_the_readmes_console_lines_are_from_the_guide() -> None:
+    """tests/integrations/megatron/test_guide.py compares the guide's lines with those of its job."""
+    (shown,) = blocks((ROOT / "README.md").read_text(), "text")
+    assert set(shown.splitlines()) <= set((DOCS / "bridge.md").read_text().splitlines())
+
+
 README_SCRIPT = """
 import os, signal, torch
 
@@ -380,10 +391,11 @@ optimizer = torch.optim.AdamW(model.parameters())
 
 
 @pytest.mark.fault
-def test_the_readme_has_a_change_commands_and_console_lines_that_are_real(tmp_path: Path) -> None:
-    (diff,), (commands,), (shown,) = (
-        blocks((ROOT / "README.md").read_text(), kind) for kind in ("diff", "bash", "text")
-    )
+def test_the_readmes_change_and_commands_give_the_manuals_console_lines(tmp_path: Path) -> None:
+    readme = (ROOT / "README.md").read_text()
+    (diff,) = blocks(readme, "diff")
+    (commands,) = blocks(readme, "bash")
+    shown = blocks((DOCS / "faults.md").read_text(), "text")[0]
     loop = "\n".join(line[1:] for line in diff.splitlines() if line[0] != "-")
     (tmp_path / "train.py").write_text(README_SCRIPT.format(loop=loop.replace("epochs(100", "epochs(3")))
     (tmp_path / "kill").touch()

@@ -4,6 +4,7 @@ import json
 import re
 import sys
 from dataclasses import astuple
+from itertools import product
 
 import pytest
 
@@ -11,6 +12,7 @@ from .running import BENCHMARKS, imported
 
 README = (BENCHMARKS.parent / "README.md").read_text()
 MANUAL = (BENCHMARKS.parent / "docs/performance.md").read_text()
+GUIDE = (BENCHMARKS.parent / "docs/bridge.md").read_text()
 BRIDGE = "Megatron Bridge"
 REPLICATED = "perdure, --replication 1"
 NVRX = "NVRx, replicated local checkpoints"
@@ -197,24 +199,36 @@ def test_the_manual_has_the_computed_minutes(minutes):
     assert f"against {other[BRIDGE, REPLICATED][0]} with" in MANUAL
 
 
-def test_the_readme_has_the_computed_minutes(minutes):
-    computed = minutes()
-    ours = [REPLICATED, f"{REPLICATED} --warm-up-stages", f"{REPLICATED}, in process", "perdure, default"]
-    systems = [*ours, NVRX, f"{NVRX}, in process", "torchrun + DCP"]
-    for index, gpus in enumerate(["8,192", "1,024"]):
-        cells = [computed[BRIDGE, system][index] for system in systems]
-        assert f"| {gpus} | {' | '.join(cells)} |" in README
+def test_the_guide_has_the_share_of_the_time_that_the_tier_saves(output):
+    shares = {}
+    for gpus in (256, 512, 1024, 8192):
+        between_faults_s = 24 * 3600 * 1024 / gpus
+        name = "llama-405b-8192" if gpus == 8192 else "llama-405b-1024"
+        rows = output("--jobs", name, f"--ranks={gpus}", f"--between-faults-s={between_faults_s}")["rows"]
+        lost = {row["system"]: row["lost"] for row in rows if row["layout"] == BRIDGE}
+        shares[gpus] = 100 * (lost["perdure, default"] - lost[REPLICATED]) * 60 / between_faults_s
+    assert shares[512] < 0.1 < shares[1024], "the tier no longer pays from about 1,000 GPUs"
+    on_256, _, on_1024, on_8192 = (f"{share:.2f} %" for share in shares.values())
+    assert f"{on_256} of the job's time on 256 GPUs, {on_1024} on 1,024, and {on_8192} on 8,192" in GUIDE
+
+
+def test_the_computed_minutes_differ_from_those_of_nvrx_as_the_readme_says(output):
+    assert "differ by at most a minute" in README
+    for job in output()["jobs"]:
+        rows = {row["system"]: row for row in job["rows"] if row["layout"] == BRIDGE}
+        for restart, caches in product(("", ", in process"), ("lost", "lost_cold")):
+            assert round(abs(rows[REPLICATED + restart][caches] - rows[NVRX + restart][caches]), 1) <= 1
 
 
 def test_the_readmes_bridge_table_has_the_manuals_figures():
     expected = []
-    for system, *faults, healthy_step, _ in table_after("One Bridge job under each system", MANUAL):
+    for system, killed, raised, _hung, _lost, preempted, *_ in table_after("One Bridge job under each system", MANUAL):
         if "NVRx's interval" in system:  # the README has only its own command
             continue
         row = []
-        for cell in faults:
+        for cell in (killed, raised, preempted):
             seconds, *steps = map(float, re.findall(r"[\d.]+", cell))
             row += [seconds, sum(steps) / len(steps)]
-        expected.append([*row, float(re.sub(r"\D", "", healthy_step))])
+        expected.append(row)
     rows = table_after("Compared with NVRx", README)
     assert [[*map(float, re.findall(r"[\d.]+", " ".join(row[1:])))] for row in rows] == expected

@@ -1,8 +1,8 @@
-"""The manual's configuration for a large job is valid, and its figures and the README's follow from the code."""
+"""The manual's configuration for a large job is valid, and its figures for the memory follow from the code."""
 
 import argparse
+import math
 import re
-from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -23,10 +23,11 @@ from perdure.controller.core.saves.retention import LOCAL_KEPT
 from perdure.protocol.host.memory import AvailableMemory
 
 PAGE = Path(__file__).parents[2] / "docs" / "checkpoints.md"
+GUIDE = PAGE.with_name("bridge.md").read_text().partition("### Host memory")[2].partition("\n#")[0]
 GB = 10**9
 NODE_GB = 8 * 10
-TIGHT = TierNeed(tier_bytes(NODE_GB * GB, 1, TIGHT_TIER_COPIES), buffers=NODE_GB * GB)
-AMPLE = TierNeed(tier_bytes(NODE_GB * GB, 1), buffers=2 * NODE_GB * GB)
+HOST_GB = 2000
+PARAMETERS = {"Llama 3 70B": 70e9, "Llama 3.1 405B": 405e9}
 
 
 def test_the_recommended_configuration_needs_what_the_manual_says(tmp_path):
@@ -39,54 +40,55 @@ def test_the_recommended_configuration_needs_what_the_manual_says(tmp_path):
 
     assert settings.replication == 1
     assert TIER_COPIES == LOCAL_KEPT + 1
-    assert f"{LOADER_BYTES >> 30} GiB of `{SHARED_MEMORY}`" in page
 
     local_gb = (1 + settings.replication) * NODE_GB * DAY_S / (5 * 60)
     assert f"every 5 minutes writes {local_gb / 1000:.0f} TB" in page
 
 
 def fits(monkeypatch, need, *, host_gb, shared_gb):
-    """Apply the ranks' own rule to an idle node."""
+    """Apply the ranks' own rule to a node of HOST_GB, on which the training leaves `host_gb`."""
     space = SimpleNamespace(f_frsize=1, f_blocks=int(shared_gb * GB), f_bavail=int(shared_gb * GB))
     monkeypatch.setattr(memory_budget, "os", SimpleNamespace(statvfs=lambda path: space))
-    monkeypatch.setattr(memory_budget, "room", lambda: AvailableMemory(host_gb * GB, "the machine", host_gb * GB))
+    monkeypatch.setattr(memory_budget, "room", lambda: AvailableMemory(host_gb * GB, "the machine", HOST_GB * GB))
     return need.shortage() is None
 
 
-def assert_least(monkeypatch, need, *, times, host_gb, shared_gb, node_gb=NODE_GB):
-    assert need.tier + need.buffers + need.reserved == times * node_gb * GB
+def assert_least(monkeypatch, need, *, host_gb, shared_gb):
     assert fits(monkeypatch, need, host_gb=host_gb, shared_gb=shared_gb)
     assert not fits(monkeypatch, need, host_gb=host_gb - 1, shared_gb=shared_gb)
     assert not fits(monkeypatch, need, host_gb=host_gb, shared_gb=shared_gb - 1)
 
 
-def test_the_readmes_figures_are_the_least_that_get_the_tier(monkeypatch):
-    readme = " ".join((PAGE.parents[1] / "README.md").read_text().split())
-    pattern = (
-        r"(\d+) times a node's state.*? 8 ranks of 5.5 GB, .*?(\d+) GB of host memory.*?(\d+) GB are in `/dev/shm`"
-    )
-    times, host_gb, shared_gb = map(int, re.search(pattern, readme).groups())
-    node_gb = 44
-    need = TierNeed(tier_bytes(node_gb * GB, 1, TIGHT_TIER_COPIES), buffers=node_gb * GB)
-    assert_least(monkeypatch, need, times=times, host_gb=host_gb, shared_gb=shared_gb, node_gb=node_gb)
-
-    host_gb += int(re.search(r"can add (\d+) GB", readme)[1])
-    need = replace(need, reserved=node_gb * GB)
-    assert_least(monkeypatch, need, times=times + 1, host_gb=host_gb, shared_gb=shared_gb, node_gb=node_gb)
+def tight_need(state, *, reserved=0):
+    return TierNeed(tier_bytes(state, 1, TIGHT_TIER_COPIES), buffers=state, reserved=reserved)
 
 
-@pytest.mark.parametrize(
-    ("name", "need"),
-    [
-        ("Tight", TIGHT),
-        ("Ample", AMPLE),
-        ("Tight, with Megatron's copy", replace(TIGHT, reserved=NODE_GB * GB)),
-        ("Ample, with Megatron's copy", replace(AMPLE, reserved=NODE_GB * GB)),
-    ],
-)
-def test_the_manuals_figures_are_the_least_that_get_each_tier(monkeypatch, name, need):
-    (row,) = re.findall(rf"^\| {name} \|.*", PAGE.read_text(), re.M)
-    times, host_gb, shared_gb, default_gb = map(int, re.findall(r"\d+", row))
-    assert_least(monkeypatch, need, times=times, host_gb=host_gb, shared_gb=shared_gb)
-    assert fits(monkeypatch, need, host_gb=default_gb, shared_gb=default_gb / 2)
-    assert not fits(monkeypatch, need, host_gb=default_gb - 1, shared_gb=(default_gb - 1) / 2)
+@pytest.mark.parametrize("has_megatrons_copy", [False, True])
+@pytest.mark.parametrize("is_ample", [False, True])
+def test_the_formulas_give_the_least_that_gets_each_tier(monkeypatch, is_ample, has_megatrons_copy):
+    state = NODE_GB * GB
+    reserved = state if has_megatrons_copy else 0
+    if is_ample:
+        text = PAGE.with_name("checkpoints-reference.md").read_text()
+        need = TierNeed(tier_bytes(state, 1), buffers=2 * state, reserved=reserved)
+    else:
+        text = GUIDE
+        need = tight_need(state, reserved=reserved)
+    host_times, shared_times = map(int, re.findall(r"(\d+) . state", text))
+    assert "state + a tenth of the node's memory" in GUIDE
+    assert re.search(rf"^{SHARED_MEMORY} .* state \+ {LOADER_BYTES >> 30} GiB$", GUIDE, re.M)
+    host_gb = (host_times + has_megatrons_copy) * NODE_GB + HOST_GB // 10
+    shared_gb = math.ceil(shared_times * NODE_GB + LOADER_BYTES / GB)
+    assert_least(monkeypatch, need, host_gb=host_gb, shared_gb=shared_gb)
+
+
+@pytest.mark.parametrize("recipe", PARAMETERS)
+def test_a_recipes_figures_are_the_least_that_get_the_tier(monkeypatch, recipe):
+    assert f"nodes with 8 H100 and {HOST_GB:,} GB" in GUIDE
+    (row,) = re.findall(rf"^\| {recipe} \|(.*)", GUIDE, re.M)
+    gpus, state_gb, host_gb, shared_gb, with_copy_gb = map(int, re.findall(r"\d+", row.replace(",", "")))
+    state_bytes = int(re.search(r"= (\d+) bytes . parameters . nodes", GUIDE)[1])
+    state = int(state_bytes * PARAMETERS[recipe] / (gpus / 8))
+    assert state_gb == round(state / GB)
+    assert_least(monkeypatch, tight_need(state), host_gb=host_gb, shared_gb=shared_gb)
+    assert_least(monkeypatch, tight_need(state, reserved=state), host_gb=with_copy_gb, shared_gb=shared_gb)

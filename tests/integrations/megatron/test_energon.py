@@ -80,7 +80,7 @@ def test_a_pipeline_goes_through_the_faults_of_the_guides_column(pretrain, asser
         ("An exception or a hang loses", "The steps since the standby checkpoint"),
         ("A dead process or a failed GPU loses", "The steps since the standby checkpoint"),
         ("A lost node loses", "The steps since the local checkpoint"),
-        ("A preemption or the time limit loses", "No step"),
+        ("A preemption or the time limit, with time to save, loses", "No step"),
     }
 
 
