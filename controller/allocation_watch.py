@@ -21,6 +21,11 @@ async def check_spares(job: JobState, check: Callable[[], str | None], warn: War
         if job.round.assignments:
             return
         await trio.sleep(POLL_S)
+    await run_check(check, warn)
+
+
+async def run_check(check: Callable[[], str | None], warn: Warn) -> None:
+    """Log the warning that the blocking `check` returns, if any."""
     if text := await run_abandonable(check):
         warn(text)
 

@@ -45,3 +45,5 @@ class ControllerOptions:
     """The identity under which the job owns its checkpoint directories, if any."""
     check_allocation: Callable[[], str | None] = lambda: None
     """Returns a warning if Slurm would end the job at a lost node, in spite of its spares. Blocks."""
+    check_requeue: Callable[[], str | None] = lambda: None
+    """Returns a warning if Slurm would refuse to requeue the job. Blocks."""

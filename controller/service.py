@@ -12,6 +12,7 @@ Other tasks fill the inbox:
          ├─ watch_drained_nodes       the nodes that Slurm has drained -> inbox
          ├─ watch_silent_nodes        the silent nodes that Slurm has set DOWN -> inbox
          ├─ check_spares, note_begun  follow the start of a job under Slurm
+         ├─ run_check                 warns if Slurm would refuse a requeue
          ├─ _read_cases               the rejected results of earlier jobs -> inbox
          ├─ _maintain                 checks the leadership and repairs the run directory, once per second
          ├─ JobMonitor.run            publishes the live status, once per second
@@ -63,7 +64,7 @@ from ..protocol.settings import Settings
 from ..protocol.transport.monitored_socket import BATCH
 from ..protocol.transport.router import AuthenticatedRouter
 from ..protocol.transport.wire import Disconnected, Received
-from .allocation_watch import check_spares, note_begun
+from .allocation_watch import check_spares, note_begun, run_check
 from .clock import Clock
 from .core.phases.failover import AGE_TICK_S
 from .core.policies.requests.script_requests import merged
@@ -433,6 +434,7 @@ class Controller:
             nursery.start_soon(watch_silent_nodes, state, put)
             nursery.start_soon(note_begun, state, self._directory)
             if not state.round.assignments:
+                nursery.start_soon(run_check, self._options.check_requeue, self._warn_of_allocation)
                 nursery.start_soon(check_spares, state, self._options.check_allocation, self._warn_of_allocation)
 
     def _warn_of_time_limit(self, text: str) -> None:

@@ -30,12 +30,18 @@ DIVIDES_CPUS = "SLURM_JOB_CPUS_PER_NODE"
 _COUNTS_CPUS = re.compile("--(cpus-per-|tres-per-task|hint|threads-per-core|ntasks-per-core|mem-per-cpu)")
 """Options of srun that set the step's CPUs, or with which a step with all CPUs may not fit into its job."""
 
+NO_REQUEUE = (
+    "Slurm will refuse to requeue this job, because of --no-requeue or the cluster's policy: "
+    "submit it with --requeue, or run: scontrol update JobId={job} Requeue=1"
+)
+
 _STEP = """\
 # The first task starts the controller, so perdure has to exist only inside the step.
 rm -f "$PERDURE_RUN_DIR/started" # this file would make the agents wait for a controller of the script
 if [ -n "${{SLURM_ARRAY_JOB_ID:-}}" ]; then # the step may have no scontrol
     export _PERDURE_ARRAY_THROTTLE=$(scontrol show job "$job" | sed -n 's/.* ArrayTaskThrottle=\\([0-9]*\\) .*/\\1/p')
 fi
+scontrol show job "$job" | grep -q ' Requeue=0 ' && log "{no_requeue}" &
 {prepare}srun "${{layout[@]}}" {options} --no-kill --kill-on-bad-exit=0 --wait=0 \\
     {command} --nproc "$ranks_per_task" --require-dir "$PERDURE_RUN_DIR"{required} -- "$@" &
 workers=$! controller=$! # srun forwards SIGUSR1 to the tasks
@@ -247,4 +253,10 @@ def step_section(
     """
     prepare = f"patiently mkdir -p {shlex.join(directories)}\n" if directories else ""
     required = "".join(f" --require-dir {shlex.quote(each)}" for each in directories)
-    return _STEP.format(prepare=prepare, options=shlex.join(options), command=shlex.join(command), required=required)
+    return _STEP.format(
+        no_requeue=NO_REQUEUE.format(job="$job"),
+        prepare=prepare,
+        options=shlex.join(options),
+        command=shlex.join(command),
+        required=required,
+    )

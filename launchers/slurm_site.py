@@ -13,8 +13,8 @@ import msgspec
 
 from ..protocol.config.values import seconds_of
 from ..protocol.exit_codes import ExitCode
-from ..protocol.host.slurm import slurm_job
-from .batch_script import DIVIDES_CPUS
+from ..protocol.host.slurm import is_batch_job, slurm_job
+from .batch_script import DIVIDES_CPUS, NO_REQUEUE
 
 ANSWER_S = 20.0
 """Timeout of a Slurm command in seconds. The commands retry for over a minute if slurmctld is down."""
@@ -94,6 +94,18 @@ def check_no_kill(environ: Mapping[str, str]) -> str | None:
     return f"{text}, {'so ' if command else ''}{harm}: pass --no-kill to sbatch or salloc, and not only to srun"
 
 
+def check_requeue(environ: Mapping[str, str]) -> str | None:
+    """Return a warning if the calling job's batch script has `perdure requeue`, and Slurm would refuse that. Blocks."""
+    if not is_batch_job(environ):
+        return None
+    job = slurm_job(environ)
+    if "Requeue=0" not in _ask("scontrol", "show", "job", job).split():
+        return None
+    if not re.search(r"^[^#\n]*perdure requeue", read_batch_script(environ["SLURM_JOB_ID"]), re.MULTILINE):
+        return None
+    return NO_REQUEUE.format(job=job)
+
+
 def _ask(*command: str) -> str:
     """Return the output of a Slurm command inside a job; empty if it fails."""
     try:
@@ -121,7 +133,8 @@ def _run(*command: str, script: str | None = None, timeout_s: float = ANSWER_S) 
             timeout=timeout_s,
         )
     except OSError as error:
-        raise NoSlurm(f"cannot run {command[0]} ({error.strerror}); run this command on a login node") from None
+        harmless = "that is usual in a container, and does not affect the script"
+        raise NoSlurm(f"cannot run {command[0]} ({error.strerror}); {harmless}") from None
     except subprocess.TimeoutExpired:
         raise NoSlurm(f"{command[0]} has not answered for {timeout_s:g} s; check with `scontrol ping`") from None
     if done.returncode:

@@ -33,7 +33,7 @@ from ...controller.journal.run_directory import RunDirectory, RunDirectoryError,
 from ...controller.log.logbook import Logbook
 from ...controller.relaunch import Launch, Listening, archive_if_killed
 from ...controller.service import Controller, ControllerOptions
-from ...launchers.slurm_site import check_no_kill
+from ...launchers.slurm_site import check_no_kill, check_requeue
 from ...protocol.config.rules import ConfigurationError
 from ...protocol.exit_codes import ExitCode
 from ...protocol.host.children import release_gil_during_starts
@@ -454,6 +454,7 @@ def _run_controller(
             renew_lease=lease.renew,
             identity=job_identity(directory, job, failover=args.deputy, series=series, element=element),
             check_allocation=functools.partial(check_no_kill, os.environ),
+            check_requeue=functools.partial(check_requeue, os.environ),
         )
         for path, mode in ((directory.keys, 0o600), (directory.identity, 0o644)):
             with suppress(FileNotFoundError, FileTooLarge):

@@ -3,6 +3,7 @@
 import argparse
 import glob
 import os
+import shutil
 from contextlib import suppress
 from pathlib import Path
 
@@ -20,6 +21,13 @@ from .slurm_step import is_in_generated_script
 
 SRUN_CODES = (1, 137)
 """The exit codes with which srun may hide the job's: after a lost node or an OOM kill, and after a killed task."""
+NOT_FOUND = 127
+"""A shell's exit code for a missing command."""
+NO_SCONTROL = (
+    "cannot requeue the job, because scontrol is not in PATH. Submit the job again to continue its training. "
+    "`perdure requeue` must run on the host, outside any container; "
+    "if the host has no perdure, generate the script with `perdure slurm --prefix` or `--srun`"
+)
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -37,7 +45,8 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 def main(args: argparse.Namespace) -> int:
     """Replace this process with the shell functions of `launchers/requeue.sh`. Raises ConfigurationError."""
     if "SLURM_JOB_ID" not in os.environ:
-        raise refusal("SLURM_JOB_ID is not set", "only a Slurm job can requeue itself", "call this in the batch script")
+        fix = "call this in the batch script, outside any container"
+        raise refusal("SLURM_JOB_ID is not set", "only a Slurm job can requeue itself", fix)
     if args.exit_code is not None and not 0 <= args.exit_code <= 255:
         raise refusal(f"--exit-code {args.exit_code}", "an exit code is between 0 and 255", "pass $? right after srun")
     run_dir = locate(find_run_dir(os.environ, args.run_dir, find_job(os.environ, args.job)))
@@ -49,8 +58,12 @@ def main(args: argparse.Namespace) -> int:
             code, is_killed = outcome_of_step(run_dir, code)
     if code != args.exit_code:
         print_note("requeue", f"srun has returned {args.exit_code} for a lost task, but the job has ended with {code}")
-    command = requeue_command([each / FILE_NAME for each in directories], code, run_dir if is_killed else None)
-    os.execvp(command[0], command)
+    if shutil.which("scontrol"):
+        command = requeue_command([each / FILE_NAME for each in directories], code, run_dir if is_killed else None)
+        os.execvp(command[0], command)
+    if is_killed or code in (None, ExitCode.REQUEUE, ExitCode.TERMINATED):
+        print_note("requeue", NO_SCONTROL)
+    return NOT_FOUND if code is None else code
 
 
 def outcome_of_step(run_dir: Path, srun_code: int) -> tuple[int, bool]:

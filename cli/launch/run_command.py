@@ -24,6 +24,7 @@ from .. import configuration, early_signals
 from ..options import Parser
 from ..printing import print_note
 from . import cluster_defaults, framework_option, front_ends, joining, nested_launchers, torchrun_options
+from .container_prefix import LOST, check_requeue_command, has_lost_variables
 from .container_runs import check_run_dir
 from .launch_registry import sibling_name
 from .launcher import AgentIdentity, add_job_arguments, find_place, find_run_dir
@@ -96,8 +97,15 @@ def main(args: argparse.Namespace) -> int:
         wrong = check_environment(os.environ, stack, is_unmodified=is_unmodified)
         wrong += _argument_violations(args.nproc, place, command) + _run_dir_violations(run_dir)
         wrong += _mount_violations(args.require_dir)
-        if place.alone and args.nproc > 0:
-            wrong += size_violations(settings, args.nproc)
+        too_large = size_violations(settings, args.nproc) if place.alone and args.nproc > 0 else []
+        if args.require_dir and "SLURM_JOB_ID" not in os.environ:  # the generated script's settings are lost too
+            wrong.append(LOST)
+        elif not has_lost_variables(os.environ):
+            wrong += too_large
+        elif too_large:
+            wrong.append(LOST)
+        else:
+            notes.append("{}: {}; {}".format(*LOST.parts))
         if wrong:
             raise ConfigurationError(wrong)
         keys_from_environment(os.environ)
@@ -114,6 +122,10 @@ def main(args: argparse.Namespace) -> int:
         run_dir = moved
     notes += check_run_dir(run_dir, place, os.environ, is_by_address=way.address is not None)
     order = place.order if args.node_rank is None else args.node_rank
+    if not args.require_dir:
+        notes += check_requeue_command(os.environ)
+    elif "PERDURE_RUN_DIR" not in os.environ:
+        notes.append("the batch script's settings have not reached this task: pass on all variables PERDURE_*")
     member = join_allocation(args, os.environ, place, settings, run_dir, way)
     if os.environ.get("SLURM_STEP_NUM_NODES", "1") != "1" and not args.require_dir and not shutil.which("scancel"):
         notes.append(
@@ -194,7 +206,7 @@ def _mount_violations(directories: list[Path]) -> list[Violation]:
     for path in directories:
         refresh_lookup(path)
     rule = "every task must see this directory of the batch script, or what the job writes there would be lost"
-    fix = "use a shared file system, and mount it at the same path with --srun container-mounts"
+    fix = "use a shared file system, and mount it at the same path with --srun container-mounts, or --bind in --prefix"
     return [Violation((), rule, fix, str(path)) for path in directories if not os.path.isdir(path)]
 
 

@@ -28,6 +28,7 @@ from .. import configuration
 from ..options import positive_integer
 from ..printing import UsageError, print_note
 from . import framework_option, front_ends, nested_launchers
+from .container_prefix import prefix_warnings
 from .peer_options import refusal
 
 DERIVED_OPTIONS = {"--nodes": "--nodes N", "--signal": "--preempt-time TIME"}
@@ -145,6 +146,8 @@ def request_of(args: argparse.Namespace) -> JobRequest:
     if "min_world_size" not in chosen.sources:
         knobs[KNOBS["min_world_size"].variable] = str(fixed_world_size(settings, args.nodes * ranks_per_node))
     for line in (*chosen.warnings, *segment_warnings(options.get("--segment", ""), nodes, args.reserves)):
+        print_note("slurm", line)
+    for line in prefix_warnings(args.prefix, os.environ, has_srun_options=bool(args.srun)):
         print_note("slurm", line)
     # A framework's script names its directory itself.
     if args.framework in (None, LOOP) and settings.save is None and settings.non_persistent_local_ckpt_dir is None:

@@ -30,7 +30,7 @@ class EnvironmentEvent(LogEvent, tag="environment", frozen=True):
 
 class AllocationEvent(LogEvent, tag="allocation", frozen=True):
     """A node has too few CPUs, the allocation does not suit the job's spares, the job cannot ask Slurm for drained
-    nodes, or srun has killed the previous attempt."""
+    nodes, Slurm will not requeue the job, or srun has killed the previous attempt."""
 
 
 class ThreadsEvent(LogEvent, tag="threads", frozen=True):

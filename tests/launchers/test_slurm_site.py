@@ -3,7 +3,7 @@
 import pytest
 
 from perdure.launchers.batch_script import EXAMPLE, JobRequest, batch_script, srun_function
-from perdure.launchers.slurm_site import Site, check_no_kill, read_site, site_warnings
+from perdure.launchers.slurm_site import Site, check_no_kill, check_requeue, read_site, site_warnings
 
 SCRIPT = EXAMPLE.read_text()
 PREEMPTS = {"PreemptType": "preempt/partition_prio", "PreemptMode": "REQUEUE", "KillWait": "30 sec"}
@@ -122,3 +122,18 @@ def test_a_missing_no_kill_is_reported_if_slurm_shows_it(
     monkeypatch.setenv("PATH", str(tmp_path))
     text = check_no_kill({"SLURM_JOB_ID": "7", **environ})
     assert text is None if warning is None else warning in text
+
+
+@pytest.mark.parametrize(
+    ("shown", "script", "warns"),
+    [
+        ("Requeue=0 Restarts=0", "srun perdure run t.py || perdure requeue", True),
+        ("Requeue=1 Restarts=0", "srun perdure run t.py || perdure requeue", False),
+        ("Requeue=0 Restarts=0", "srun perdure run t.py # || perdure requeue", False),
+    ],
+)
+def test_a_forbidden_requeue_is_reported_if_the_script_asks_for_one(shown, script, warns, tmp_path, monkeypatch):
+    (tmp_path / "scontrol").write_text(f"#!/bin/sh\n[ $1 = write ] && echo '{script}' || echo '{shown}'\n")
+    (tmp_path / "scontrol").chmod(0o755)
+    monkeypatch.setenv("PATH", str(tmp_path))
+    assert bool(check_requeue({"SLURM_JOB_ID": "7", "ENVIRONMENT": "BATCH"})) == warns

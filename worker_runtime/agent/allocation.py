@@ -155,7 +155,9 @@ class Allocation:
     async def _request_release(self, code: int) -> None:
         path = self._options.run_dir / f"release-{self._options.environ['SLURM_JOB_ID']}-{self._restarts}"
         text = f"the job ended with code {code}, its batch script is gone, and this node has no scancel"
-        self._log(f"{text}; unless `perdure slurm --srun` generated the script, run: scancel {self._job}")
+        self._log(
+            f"{text}; unless `perdure slurm` generated the script with --srun or --prefix, run: scancel {self._job}"
+        )
         with trio.move_on_after(COMMAND_TIMEOUT_S), suppress(OSError):
             await run_abandonable(write_atomic, path, b"%d\n" % code)
 

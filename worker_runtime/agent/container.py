@@ -46,6 +46,8 @@ def find_container(environ: Environ, pid: int) -> Container | None:
     if "SLURM_JOB_ID" not in environ:
         return None
     fix = "give an absolute path in --container-mounts, or set --container-workdir to one"
+    if apptainer_image(environ):
+        fix = "mount a shared directory there with --bind"
     name = _root_directory().name
     root = mount_of(Path("/"))
     kind = root.kind if root is not None else ""
@@ -55,6 +57,11 @@ def find_container(environ: Environ, pid: int) -> Container | None:
     ends_with_agent = is_of_step and environ.get("SLURM_TASK_PID") == str(pid) and CONTAINER_SAVE not in environ
     is_pyxis = name.startswith("pyxis_") or CONTAINER_IMAGE in environ
     return Container(ends_with_agent, fix, is_per_host=is_pyxis and LOCAL_KINDS.fullmatch(kind) is not None)
+
+
+def apptainer_image(environ: Environ) -> str:
+    """Return the image of the Apptainer or Singularity container that this process is in; empty outside one."""
+    return environ.get("APPTAINER_CONTAINER") or environ.get("SINGULARITY_CONTAINER", "")
 
 
 def is_in_container(directory: str) -> bool:
