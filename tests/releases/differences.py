@@ -47,6 +47,21 @@ INTENDED = (
         each(slow_rows(["before_forward", "before_backward", "before_update"], KILLS), checkpoints=UNDISTURBED)
         | each(slow_rows(["in_update", "after_update"], ["-killed"]), resumes=["- 6"]),
     ),
+    Intended(
+        ("0.9.0",),
+        "With `LINK/..` in `save`, the tracker file is where Megatron looks for it. 0.9.0 committed another directory.",
+        both("bridge_dots_after_a_link", checkpoints=["5 10 12 >12"]),
+    ),
+    Intended(
+        ("0.9.0",),
+        "Ranks may pass different lists to `new_group`. In 0.9.0, rank 0 then waited alone for a minute.",
+        both("own_groups", bits=["prompt prompt"]),
+    ),
+    Intended(
+        ("0.9.0",),
+        "A finished training that resumes from a local checkpoint leaves the final one alone. 0.9.0 wrote it again.",
+        {"bridge_finished_with_a_local_twin": {"bits": ["written", "kept"]}},
+    ),
 )
 
 

@@ -182,10 +182,40 @@ CASES = {
     "torchscript": Row("torchscript.py"),
 }
 
+
+# ---- programs with a fault of their own --------------------------------------------------------------------------
+
+WITHOUT_RESCUES = USUAL | {"rescue": "off"}
+FAULTY_GPU = Row(
+    "passing_faults.py",
+    WITHOUT_RESCUES | WITH_SPARE | {"nproc": 4, "active_world_size": 3, "soft_timeout": 20},
+    {"fault": "faulty_gpu"},
+    sleeps=True,
+)
+FAILED_IMPORT = Row(
+    "passing_faults.py",
+    WITHOUT_RESCUES | {"nproc": 1, "nnodes": 2, "min_world_size": 2, "rdzv_id": "job"},
+    {"fault": "import"},
+    jobs=(Job(nodes=("n0", "n1")),),
+)
+PASSING_FAULTS = with_kills({"deadlock_on_a_faulty_gpu": FAULTY_GPU, "failed_import": FAILED_IMPORT})
+
+
+# ---- the frameworks, and all rows ---------------------------------------------------------------------------------
+
 TRAINER = Row("trainer.py", USUAL | {"framework": "huggingface"}, imports=("transformers.trainer",))
 BRIDGE = Row("bridge.py", SAVING, imports=("perdure.tests.integrations.megatron.bridge_template",))
+ONE_BRIDGE_RANK = replace(BRIDGE, script="bridge_options.py", settings=COMMON | {"nproc": 1, "save": "off"})
+LINKED_SAVE = dict.fromkeys(("save", "load"), "home/link/../save")
+LOCAL_TWINS = {
+    "non_persistent_ckpt_type": "local",
+    "non_persistent_local_ckpt_dir": "local",
+    "non_persistent_save_interval": 6,
+    "save_interval": 500,
+}
+ROLLBACK = {"ckpt_step": 5, "save_retain_interval": 100, "most_recent_k": -1}
 
-ON_CPUS = VARIED | with_kills(CASES | {"trainer": TRAINER} | ordinary_rows())
+ON_CPUS = VARIED | PASSING_FAULTS | with_kills(CASES | {"trainer": TRAINER} | ordinary_rows())
 ON_GPUS = with_kills(
     {
         "bridge": BRIDGE,
@@ -194,5 +224,18 @@ ON_GPUS = with_kills(
         "bridge_nearly_full_save_with_its_own_writer": replace(
             BRIDGE, settings=COMMON | {"save": "off"}, options=NEARLY_FULL, has_own_disk=True
         ),
+        "bridge_dots_after_a_link": replace(
+            ONE_BRIDGE_RANK, options={"checkpoint": LINKED_SAVE, "link": ["home/link", "run"]}
+        ),
+        "own_groups": Row("own_groups.py", USUAL | {"soft_timeout": 600, "hard_timeout": 900}),
     }
 )
+ON_GPUS |= {  # a Bridge job is slow, and these have a resume without a kill
+    "bridge_stream_ends_twice": replace(ONE_BRIDGE_RANK, options={"stream_ends": 2}),
+    "bridge_finished_with_a_local_twin": replace(
+        ONE_BRIDGE_RANK,
+        options={"checkpoint": LOCAL_TWINS, "watched": "save/iter_0000012"},
+        jobs=(Job(), Job()),
+    ),
+    "bridge_retention_after_a_rollback": replace(ONE_BRIDGE_RANK, jobs=(Job(), Job(options={"checkpoint": ROLLBACK}))),
+}
