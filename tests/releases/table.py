@@ -213,7 +213,9 @@ LOCAL_TWINS = {
     "non_persistent_save_interval": 6,
     "save_interval": 500,
 }
-ROLLBACK = {"ckpt_step": 5, "save_retain_interval": 100, "most_recent_k": -1}
+TWO_SAVES = {"save_interval": 6}
+ROLLBACK = TWO_SAVES | {"ckpt_step": 6, "save_retain_interval": 600, "most_recent_k": -1}
+"""Its only save overwrites the checkpoint that the tracker file names."""
 
 ON_CPUS = VARIED | PASSING_FAULTS | with_kills(CASES | {"trainer": TRAINER} | ordinary_rows())
 ON_GPUS = with_kills(
@@ -237,5 +239,7 @@ ON_GPUS |= {  # a Bridge job is slow, and these have a resume without a kill
         options={"checkpoint": LOCAL_TWINS, "watched": "save/iter_0000012"},
         jobs=(Job(), Job()),
     ),
-    "bridge_retention_after_a_rollback": replace(ONE_BRIDGE_RANK, jobs=(Job(), Job(options={"checkpoint": ROLLBACK}))),
+    "bridge_retention_after_a_rollback": replace(
+        ONE_BRIDGE_RANK, options={"checkpoint": TWO_SAVES}, jobs=(Job(), Job(options={"checkpoint": ROLLBACK}))
+    ),
 }
