@@ -31,7 +31,8 @@ def prefix_warnings(prefix: Sequence[str], environ: Mapping[str, str], *, has_sr
     """Yield the warnings of `perdure slurm` about its `--prefix`, or about the lack of one."""
     if not prefix and not has_srun_options and apptainer_image(environ):
         option = f"--prefix {shlex.quote(_exec_command(environ))}"
-        yield f"the script calls perdure on the host; if perdure is only in this container, add {option}"
+        fix = f"add {option}, with any --env that you gave this container"
+        yield f"the script calls perdure on the host; if perdure is only in this container, {fix}"
     is_apptainer = any(os.path.basename(word) in ("apptainer", "singularity") for word in prefix)
     for word in prefix:
         if is_apptainer and word in CLEANING_OPTIONS:

@@ -1,6 +1,7 @@
 """What a job says if its container lacks Slurm's variables or commands. Apptainer and /proc are simulated."""
 
 import os
+import re
 import shlex
 
 import pytest
@@ -51,7 +52,7 @@ def perdure(tmp_path, monkeypatch, capsys):
 )
 def test_a_script_from_a_container_comes_with_the_exact_prefix(perdure, environ, words):
     _, said = perdure("slurm train.py", environ)
-    (option,) = (line.partition(", add ")[2] for line in said.splitlines() if "--prefix" in line)
+    (option,) = re.findall(r"add (--prefix .*), with any --env", said)
     assert shlex.split(shlex.split(option)[1]) == words
     assert "login node" not in said
     for given in (option, "--srun mpi=none"):
