@@ -24,6 +24,7 @@ from .. import configuration, early_signals
 from ..options import Parser
 from ..printing import print_note
 from . import cluster_defaults, framework_option, front_ends, joining, nested_launchers, torchrun_options
+from .active_python import advice_for_failed_import
 from .container_prefix import LOST, check_requeue_command, has_lost_variables
 from .container_runs import check_run_dir
 from .launch_registry import sibling_name
@@ -180,6 +181,7 @@ def main(args: argparse.Namespace) -> int:
         numa_binding=args.numa_binding or "",
         has_macros=args.program[0] != "--",
         local_addr=local_addr,
+        import_advice=advice_for_failed_import(command, os.environ),
         signalled=early_signals.hold(),
     )
     code = run_agent(options)

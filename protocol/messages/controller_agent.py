@@ -250,6 +250,7 @@ class Hello(msgspec.Struct, frozen=True, tag="hello", omit_defaults=True):
     cpus, gpus: How many of each the agent's ranks may use together.
     addresses: Those of the host's network interfaces, by which NCCL's errors may name this node.
     can_probe: The agent answers `Directive.probe`.
+    import_advice: What to add to the error of a failed import; empty if the ranks run in the active environment.
     """
 
     version: int
@@ -278,6 +279,7 @@ class Hello(msgspec.Struct, frozen=True, tag="hello", omit_defaults=True):
     gpus: int = 0
     addresses: tuple[str, ...] = ()
     can_probe: bool = False
+    import_advice: str = ""
 
 
 class Report(msgspec.Struct, frozen=True, tag="report"):
@@ -564,6 +566,8 @@ class Directive(msgspec.Struct, frozen=True, tag="directive", omit_defaults=True
     """The number of the latest inquiry that is concluded."""
     is_stalled: bool = False
     """The job waits for a file system that stalls on most nodes, so no timeout runs."""
+    reloaded_round: int = 0
+    """The first round after the latest `perdure reload`; 0 if there was none."""
 
 
 class InjectFault(msgspec.Struct, frozen=True, tag="harm"):

@@ -5,6 +5,7 @@ import textwrap
 
 import pytest
 
+from ..faults.operator_commands import ask
 from .machines import KITS
 
 pytestmark = pytest.mark.fault
@@ -268,3 +269,60 @@ def check():
     job = launch_on_gpus(source + TRAINER, nproc=1)
     assert job.wait_end() == 0, job.output()
     assert "a forked process has failed before its first step" in job.output()
+
+
+RELOADED = f"""
+import sys, torch
+is_preloaded = "library" in sys.modules
+if has_flag("edit"):
+    {SET_ALLOCATOR}
+import library
+torch.ones(1, device="cuda")
+is_expandable = torch.cuda.memory._snapshot()["allocator_settings"]["expandable_segments"]
+os.write(1, f"PROCESS preloaded {{is_preloaded}}, expandable {{is_expandable}}\\n".encode())
+"""
+LOOP = """
+def train(round):
+    emit("trains", round)
+    step = 0
+    while not round.should_stop(step):
+        step += 1
+        round.ping(step)
+        time.sleep(0.05)
+"""
+RESILIENT = "perdure.resilient(train)()"
+AS_UNDER_MEGATRON = """
+from perdure.worker_runtime.training.runtime_notes import restartable
+from perdure.worker_runtime.training.script_group import ScriptGroup, watch_script_group
+watch_script_group()
+torch.distributed.init_process_group("gloo")
+ScriptGroup.adopt()
+restartable(train)()
+"""
+
+
+@pytest.mark.parametrize(
+    ("call", "ranks"), [(RESILIENT, 1), (AS_UNDER_MEGATRON, 2)], ids=["with_a_hot_spare", "with_its_own_group"]
+)
+def test_a_reload_and_later_restarts_obey_a_new_allocator_setting(launch_on_gpus, gpus, tmp_path, call, ranks):
+    libraries = tmp_path / "site-packages"
+    libraries.mkdir()
+    (libraries / "library.py").write_text("from torch import cuda\ncuda.get_device_name(0)")
+    env = gpus.environment(*KITS, libraries)
+    job = launch_on_gpus(RELOADED + LOOP + call, env=env, plain=False, active_world_size=ranks)
+
+    def settings_of(count):
+        job.wait_for(lambda: job.output().count("PROCESS ") >= count, f"{count} processes")
+        return re.findall("PROCESS (.*)", job.output())[:count]
+
+    job.wait_round(0, "trains")
+    assert settings_of(2) == ["preloaded False, expandable False"] * 2
+    job.set_flag("edit")
+    ask(job, "reload")
+    reloaded = job.wait_round(1, "trains")
+    assert settings_of(4)[2:] == ["preloaded False, expandable True"] * 2
+    job.kill(reloaded[0])
+    assert settings_of(5)[4] == "preloaded True, expandable True"
+    job.wait_round(2, "trains")
+    ask(job, "stop")
+    assert job.wait_end() == 143

@@ -87,6 +87,8 @@ class AgentOptions:
     """`${local_rank}` in the command stands for each rank's local rank, as in torchrun."""
     local_addr: str = ""
     """The IP address at which other nodes reach this one; empty for that of the route to the controller."""
+    import_advice: str = ""
+    """See `Hello`."""
     environ: dict[str, str] = field(default_factory=lambda: dict(os.environ))
 
     def command_of(self, local_rank: int) -> list[str]:

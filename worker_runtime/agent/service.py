@@ -362,6 +362,7 @@ class Agent:
             gpus=options.gpus,
             addresses=tuple(islice(interface_addresses(), ADDRESSES_LIMIT)),
             can_probe=True,
+            import_advice=options.import_advice,
             origin=self._given.origin if self._given is not None else 0.0,
         )
 
@@ -412,6 +413,7 @@ class Agent:
         if directive.phase is Phase.END and not directive.awaits_copy:
             self._controllers.job_ended = True
         self._do(self._machine.directed(incarnation, directive, time.monotonic()))
+        self._ranks.forks.follow_reload(self._machine.directive.reloaded_round)
         self._daemon.adopt_orders()
         if self._machine.directive.awaits_copy:
             self._awaits_copy.set()

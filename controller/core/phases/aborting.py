@@ -206,7 +206,9 @@ def _end_or_choose_remedy(job: JobState, blame: RootCause, too_many_faults: str)
     # Once the job has worked, the type of an error no longer shows that a retry is useless.
     if not job.budget.sound and is_deterministic_error(cause):
         code = cause.code if cause.kind is FaultKind.EXIT else ExitCode.FAILED
-        return job.end(code, wording.hopeless(cause, blame.cause.rank), timeout=cause.timeout)
+        record = job.round.assignments.get(blame.cause.rank)
+        advice = "" if record is None else record.agent.import_advice
+        return job.end(code, wording.hopeless(cause, blame.cause.rank, import_advice=advice), timeout=cause.timeout)
     bad_steps.note_assert(job, blame)
     bad_steps.advise_reruns_once(job, blame)
     if teardown_hangs.end_if_repeated(job, blame) or bad_steps.end_if_deadlocked_again(job, blame):

@@ -138,6 +138,7 @@ class AgentRecord:
         self.framework = hello.framework
         self.has_nvml = hello.has_nvml
         self.can_probe = hello.can_probe
+        self.import_advice = hello.import_advice
         self.address = hello.address
         self.addresses = hello.addresses
         self.port = hello.port

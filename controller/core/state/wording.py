@@ -25,7 +25,7 @@ from .blame import RootCause
 from .commands import Finished
 from .roster import SlotRecord
 from .round import RoundState
-from .script_errors import cannot_restore
+from .script_errors import cannot_restore, is_import_error
 
 LIST_LIMIT = 16
 """The most names that one message lists. The rest are counted."""
@@ -102,13 +102,15 @@ def without_varying_details(message: str) -> str:
     return _VARYING.sub("", without_boilerplate(message))
 
 
-def hopeless(fault: Fault, rank: int | None = None) -> str:
+def hopeless(fault: Fault, rank: int | None = None, *, import_advice: str = "") -> str:
     """Explain why a program is not retried. The first line has the reason, and the rest its traceback or stderr."""
     left = fault.kind is FaultKind.EXIT
     text = describe(fault, rank)
     if left:
         text += _last_stderr_line(fault)
     text += "; not retried, because it would fail again"
+    if import_advice and is_import_error(fault):
+        text += f"; {import_advice}"
     detail = fault.detail.strip()
     if "\n" in detail or (detail and not left):  # a single line of stderr is in the text already
         text += f":\n{fault.detail}"

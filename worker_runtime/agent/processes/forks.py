@@ -1,6 +1,7 @@
 """Decides which ranks are forked from the fork server, and which modules the server preloads.
 
 The server follows the first processes import by import, so that it is ready when they begin to train.
+After `perdure reload` it starts over, because an edited script may set other variables before its imports.
 """
 
 import math
@@ -77,6 +78,21 @@ class Forks:
         self._distrusted: set[Slot] = set()
         self._holding: dict[Slot, trio.CancelScope] = {}
         """Discards the successor, for each slot that may have one."""
+        self._reloaded_round = 0
+        self._before_reload: dict[Slot, int] = {}
+        """For each slot that has reported imports before the latest reload, the generation that did."""
+
+    def follow_reload(self, round: int) -> None:
+        """Forget the script's imports and end the server, if `round` is the first round of a further reload."""
+        if round <= self._reloaded_round:
+            return
+        self._reloaded_round = round
+        self._before_reload |= {slot: generation for slot, (generation, _) in self._reported.items()}
+        self._reported.clear()
+        self._scope.cancel()
+        self._server = None
+        self._is_settled = False
+        self._has_fork_trained = False
 
     def on_step(self, slot: Slot, generation: int, *, is_fork: bool) -> None:
         """Record that a process has reported a step."""
@@ -98,6 +114,8 @@ class Forks:
     @FORK_SERVER.local()
     def importing(self, slot: Slot, generation: int, report: Importing, *, is_unmodified: bool = False) -> None:
         """Record that a rank's script has begun to import a library, or has finished its imports."""
+        if self._before_reload.get(slot) == generation:
+            return  # a late import of the earlier script
         if slot not in self._reported or self._reported[slot][0] != generation:
             self._reported[slot] = generation, ScriptImports()
         imports = self._reported[slot][1]
@@ -168,7 +186,7 @@ class Forks:
         """Return the fork server to use for `slot`, or None if the slot's process must be started by exec."""
         if self._has_news.is_set():  # the reports that are still being gathered may be the first
             self._update()
-        if self._server is None:
+        if self._server is None or (slot in self._before_reload and slot not in self._reported):
             return None
         # A slot that has not run an unmodified script yet uses the imports of another slot, which runs the same script.
         _, imports = self._reported.get(slot) or next(iter(self._reported.values()))

@@ -70,7 +70,8 @@ def _exit_cause_of(job: JobState, death: Death) -> ExitCause | None:
         return None
     if failed_imports.hold_death(job, death):
         return None
-    return ExitCause(_AFTER_POLICY, record.slot, fault.code or ExitCode.FAILED, wording.hopeless(fault))
+    why = wording.hopeless(fault, import_advice=record.agent.import_advice)
+    return ExitCause(_AFTER_POLICY, record.slot, fault.code or ExitCode.FAILED, why)
 
 
 def _replace(job: JobState, death: Death) -> None:

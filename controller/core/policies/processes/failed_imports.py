@@ -106,7 +106,8 @@ def decide(job: JobState) -> bool:
         return True
     if reached.has_worked(job):
         return _requeue(job, failed.node, failed.fault, code)
-    return job.end(code, wording.hopeless(failed.fault))
+    advice = next((agent.import_advice for agent in job.roster.on_node(failed.node)), "")
+    return job.end(code, wording.hopeless(failed.fault, import_advice=advice))
 
 
 # ---- in a round -----------------------------------------------------------------------------------------------

@@ -50,6 +50,23 @@ def test_the_server_imports_each_library_while_the_script_still_does(run, until,
     run(main)
 
 
+def test_after_a_reload_each_slot_starts_by_exec_and_a_new_server_follows(run, until, env):
+    async def main():
+        async with following(env) as forks:
+            for slot in (FIRST, SECOND):
+                forks.importing(slot, 1, Importing("json"))
+            await until(lambda: serves(forks, FIRST, "json"), 30.0)
+            forks.follow_reload(1)
+            forks.importing(SECOND, 1, Importing("csv"))  # the earlier script has not exited yet
+            assert forks.server_for(FIRST) is None
+            forks.importing(FIRST, 2, Importing("decimal"))
+            forks.follow_reload(1)  # each directive repeats it
+            await until(lambda: serves(forks, FIRST, "decimal"), 30.0)
+            assert forks.server_for(SECOND) is None
+
+    run(main)
+
+
 @pytest.mark.switches_off
 @pytest.mark.parametrize("broken", ["forks.best_preload", "fork_server.start", "fork_server.BOOT"])
 def test_a_failing_server_is_switched_off(run, until, env, monkeypatch, broken):
