@@ -307,3 +307,13 @@ def test_a_round_still_restores_from_memory_after_the_carried_write_has_failed()
     assert (job.order("n0").held, job.order("n0").cancelled) == (job.save(110, 0), ())
     job.restart()
     assert job.resumed == (105, "local")
+
+
+def test_the_summary_does_not_miss_a_standby_whose_commit_a_later_one_has_overtaken():
+    job = start()
+    job.fault("n1/0")
+    for step, rank in [(109, 0), (109, 1), (110, 0), (110, 1)]:
+        job.report_saves(f"n{rank}", job.save_report(job.save(step), SaveEvent.WRITTEN, DURABLE, rank, is_standby=True))
+    job.report_saves("n0", job.save_report(job.save(110), SaveEvent.COMMITTED, DURABLE))
+    tally = job.state.saves.tallies[DURABLE]
+    assert (tally.saved_count, tally.tried_count) == (2, 2)
