@@ -49,7 +49,8 @@ def interface_problem(names: str | None, advertised: str) -> str:
 
 def _addresses() -> Iterator[tuple[str, str]]:
     """Yield the name and the address of each usable interface, including loopback."""
-    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
+    # The list needs a netlink socket, which a sandbox may forbid.
+    with suppress(OSError), socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
         for _, name in socket.if_nameindex():
             request = struct.pack("40s", os.fsencode(name))
             with suppress(OSError):  # the interface has no IPv4 address

@@ -1,9 +1,13 @@
 """Interface addresses, tested in a private network namespace."""
 
+import errno
+import socket
 import subprocess
 import sys
 
 import pytest
+
+from perdure.protocol.host.interfaces import interface_addresses
 
 LINKS = """
 ip link set lo up
@@ -31,3 +35,11 @@ def test_only_externally_reachable_addresses_are_listed() -> None:
     addresses, chosen = subprocess.check_output(command, text=True).splitlines()
     assert addresses in ("10.9.2.1 fd00:9::1", "10.9.2.1"), "the IPv6 address is missing if IPv6 is disabled"
     assert chosen == "10.9.2.1"
+
+
+def test_a_sandbox_without_netlink_has_no_ipv4_address(monkeypatch) -> None:
+    def refuse():
+        raise OSError(errno.EAFNOSUPPORT, "Address family not supported by protocol")
+
+    monkeypatch.setattr(socket, "if_nameindex", refuse)
+    assert all(":" in address for address in interface_addresses())
