@@ -65,6 +65,18 @@ def test_the_tracker_file_does_not_name_a_step_while_a_rollback_overwrites_it(tm
     assert second.tracked == max(second.stored) == tracked
 
 
+@pytest.mark.parametrize(("options", "is_kept"), [({}, True), ({"load": "elsewhere"}, False)])
+def test_overwriting_the_only_checkpoint_keeps_the_tracker_file_if_the_job_loads_there(tmp_path, options, is_kept):
+    """Without that file, a restart would begin from other weights, and raise no error."""
+    with Megatron(tmp_path, last_step=4).connected() as first:
+        first.finish()
+    with Megatron(tmp_path, step=0, origin=Origin(options)).connected() as second:
+        second.check_tracker = lambda: None  # only here may the file name an incomplete checkpoint
+        second.refuse = ["tail"]
+        second.train_to(4)
+    assert (tmp_path / TRACKER).exists() == is_kept
+
+
 @pytest.mark.parametrize("refusal", [None, "tail"])
 def test_retention_spares_the_checkpoint_that_a_rollback_has_started_from(tmp_path, refusal):
     with Megatron(tmp_path, last_step=8).connected() as first:
