@@ -41,7 +41,7 @@ CORE = (
     "tests/nemesis/test_seeds.py::test_a_fixed_seed[bridge]",
     "tests/nemesis/test_seeds.py::test_a_fixed_seed[defaults]",
     "tests/nemesis/test_seeds.py::test_a_fixed_seed[parallel]",
-    "tests/slurm/test_containers.py::test_the_readmes_job",
+    "tests/slurm/test_containers.py::test_the_guides_job",
     "tests/slurm/test_slurm.py::test_a_generated_batch_script_runs",
     "tests/slurm/test_slurm.py::test_hot_spares_replace_a_lost_node",
     "tests/slurm/test_slurm.py::test_preempted_jobs_are_requeued",

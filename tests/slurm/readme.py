@@ -27,6 +27,12 @@ def user_environment():
     return env | {"PATH": f"{Path(sys.executable).parent}:{env['PATH']}", "OMP_NUM_THREADS": "1"}
 
 
+def guide_block(key):
+    """Return the only block of the guide that has `key`."""
+    (block,) = (each for each in re.findall(r"```\w+\n(.*?)```", GUIDE.read_text(), re.DOTALL) if key in each)
+    return block
+
+
 def readme_command(key, *, nodes, nproc, arguments=(), page=README):
     """Return the command of `page` that has `key` and submits a job, for `nodes` of `nproc` ranks and one spare."""
     blocks = re.findall(r"```sh\n(.*?)```", page.read_text(), re.DOTALL)
