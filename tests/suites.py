@@ -9,9 +9,9 @@ SUITES = ("quick", "smoke", "all", "release")
 NOT_QUICK = frozenset({"slow", "fault", "slurm", "netns", "soak"})
 
 EXPECTED_SKIPS = re.compile(
-    "user nobody cannot run this installation|this machine shows no OOM counts|no memory cgroup can be made here"
-    "|no loop device can be mounted here|this file system cannot reserve|the tests run under nohup"
-    "|the stub drivers need x86-64"
+    "user (nobody|games) cannot run this installation|this machine shows no OOM counts"
+    "|no memory cgroup can be made here|no loop device can be mounted here|this file system cannot reserve"
+    "|the tests run under nohup|the stub drivers need x86-64"
 )
 """Reasons that lie in the machine's architecture, kernel or layout, which no installation changes."""
 

@@ -241,7 +241,7 @@ CUDA_INSTALLERS = ["tests/gpu/install.sh", "tests/stubcuda/install.sh", "tests/i
 NEWEST_INSTALLER = "tests/gpu/newest/install.sh"
 OTHER_PROGRAMS = ["bin/setup", "tests/integrations/install.sh", "tests/s3/install.sh", "build/cuda/bin/python"]
 OTHER_PROGRAMS += ["tests/launchers/install.sh", ".venv/bin/python", ".venv/bin/ruff", ".venv/bin/pyright"]
-OTHER_PROGRAMS += ["tests/oldest/install.sh"]
+OTHER_PROGRAMS += ["tests/oldest/install.sh", "tests/slurm/image/install.sh"]
 
 
 class MockCheckout:
@@ -334,6 +334,7 @@ INSTALLERS = {
     "newest": NEWEST_INSTALLER,
     "launchers": "tests/launchers/install.sh",
     "chromium": "tools/apt-get",
+    "image": "tests/slurm/image/install.sh",
 }
 
 
@@ -346,12 +347,12 @@ def test_only_the_environments_of_the_selected_tests_are_installed(checkout, tmp
     assert checkout.run("--plan").stdout == plan
     assert checkout.calls("tests/") == []
 
-    done = checkout.run("--ci", "--strict-skips")
+    done = checkout.run("--ci", "--strict-skips", SLURM_CONF="slurm.conf")
     assert done.returncode == 0, done.stderr
     assert [name for name, installer in INSTALLERS.items() if checkout.calls(installer)] == [environment]
     assert "--parts=core,changed,share" in checkout.calls(".venv/bin/python -m pytest --suite=all")[0]
 
-    assert checkout.run("--all").returncode == 0
+    assert checkout.run("--all", SLURM_CONF="slurm.conf").returncode == 0
     assert all(map(checkout.calls, INSTALLERS.values()))
 
 

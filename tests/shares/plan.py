@@ -18,7 +18,7 @@ CHANGED_LIMIT_S = 300
 BUSY_CORES = 1.7
 """The recorded CPU time of a whole run on two cores, divided by its duration."""
 
-INSTALLATION_S = {"newest": 120, "oldest": 40, "launchers": 30, "chromium": 30}
+INSTALLATION_S = {"newest": 120, "oldest": 40, "launchers": 30, "chromium": 30, "image": 90}
 """The environments that bin/test installs only if a selected test needs them, and the time that each adds."""
 
 CORE = (

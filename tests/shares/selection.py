@@ -10,7 +10,12 @@ from ..suites import belongs_to, markers_of, worker_group
 from .history import changed_files, share_of_commit
 from .plan import CORE, SHARES, Case, divide, environments_of, estimate_s, files_within_limit
 
-ENVIRONMENT_OF_FIXTURE = {"browser": "chromium", "oldest_python": "oldest", "run_with_launcher": "launchers"}
+ENVIRONMENT_OF_FIXTURE = {
+    "browser": "chromium",
+    "image_user": "image",
+    "oldest_python": "oldest",
+    "run_with_launcher": "launchers",
+}
 
 
 def cases_of(items: list[pytest.Item]) -> list[Case]:
