@@ -23,6 +23,8 @@ SRUN_CODES = (1, 137)
 """The exit codes with which srun may hide the job's: after a lost node or an OOM kill, and after a killed task."""
 NOT_FOUND = 127
 """A shell's exit code for a missing command."""
+EXPORTED_SCONTROL = "BASH_FUNC_scontrol%%"
+"""The variable in which bash exports a function of that name, such as one that calls the host's scontrol."""
 NO_SCONTROL = (
     "cannot requeue the job, because scontrol is not in PATH. Submit the job again to continue its training. "
     "`perdure requeue` must run on the host, outside any container; "
@@ -58,7 +60,7 @@ def main(args: argparse.Namespace) -> int:
             code, is_killed = outcome_of_step(run_dir, code)
     if code != args.exit_code:
         print_note("requeue", f"srun has returned {args.exit_code} for a lost task, but the job has ended with {code}")
-    if shutil.which("scontrol"):
+    if shutil.which("scontrol") or EXPORTED_SCONTROL in os.environ:
         command = requeue_command([each / FILE_NAME for each in directories], code, run_dir if is_killed else None)
         os.execvp(command[0], command)
     if is_killed or code in (None, ExitCode.REQUEUE, ExitCode.TERMINATED):

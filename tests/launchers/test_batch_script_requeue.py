@@ -2,6 +2,7 @@
 
 import os
 import re
+import shutil
 import subprocess
 import sys
 from pathlib import Path
@@ -78,6 +79,16 @@ def test_the_manuals_line_requeues_a_preempted_job(tmp_path):
     manual = (Path(__file__).parents[2] / "docs/slurm.md").read_text()
     line = "srun " + re.search(r"line ends with `(.*?)`", manual)[1]
     assert run_in_job(["bash", "-ec", line], tmp_path, PREEMPTED) == (143, "requeue 7\n")
+
+
+def test_scontrol_may_be_a_function_that_the_script_exports(tmp_path):
+    without_slurm = tmp_path / "bin"
+    without_slurm.mkdir()
+    for program in ("bash", "cat", "paste"):
+        (without_slurm / program).symlink_to(shutil.which(program))
+    functions = 'scontrol() { echo "$*"; }; squeue() { :; }; export -f scontrol squeue'
+    script = f"{functions}; PATH={without_slurm} {sys.executable} -m perdure requeue --exit-code 75"
+    assert run_in_job(["bash", "-c", script], tmp_path, "N/A") == (75, "requeue 7\n")
 
 
 IN_GRACE = {
