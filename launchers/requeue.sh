@@ -115,9 +115,16 @@ is_in_grace() { [[ $(query --states=RUNNING --Format=PreemptTime) == 2* ]]; } # 
 requeue_at_exit() {
     if slurm_requeues_at_exit && [ -z "$(nodes_to_exclude "$(cat "$@" 2>/dev/null | paste -sd' ')")" ]; then
         echo "perdure: the job was preempted, so Slurm requeues it when the batch script exits" >&2
+        requeue_unless_script_exits "$@" &>/dev/null &
     else
         requeue "$@"
     fi
+}
+
+# A requeue also ends the script. Its next stage must not use the rest of the grace time on an unfinished training.
+requeue_unless_script_exits() {
+    is_running() { kill -0 "${SLURM_TASK_PID:-}"; } # Slurm sets this to the script's process ID
+    is_running && sleep 3 && is_running && requeue "$@"
 }
 
 # Given srun's exit code and the run directory of a job without a verdict, requeue the job if srun has killed its

@@ -228,9 +228,10 @@ perdure requeue --exit-code 143
 def submit_waiting(submit, tmp_path, long_grace):
     """Return a function that submits a job without a training. It completes if it starts with a file `finish`."""
 
-    def start(*directives):
+    def start(*directives, then=""):
         script = tmp_path / "job.sh"
-        script.write_text(WAITS_FOR_PREEMPTION.format(directives="\n".join(f"#SBATCH {each}" for each in directives)))
+        header = "\n".join(f"#SBATCH {each}" for each in directives)
+        script.write_text(WAITS_FOR_PREEMPTION.format(directives=header) + then)
         job = submit(script=script, options=("--open-mode=append",))
         until((job.folder / "waits-0").exists, job.story)
         return job
@@ -274,6 +275,13 @@ def test_a_job_is_not_held_after_many_preemptions(submit_waiting):
         with preempted(job):
             pass
         until((job.folder / f"waits-{restarts}").exists, job.story)
+
+
+def test_a_script_that_continues_after_a_preemption_is_requeued_before_its_next_stage(submit_waiting):
+    job = submit_waiting("-p gr", then="srun sh -c 'sleep 60; touch next-stage'")
+    with preempted(job):
+        (job.folder / "finish").touch()
+    assert not (job.folder / "next-stage").exists()
 
 
 @pytest.mark.release
