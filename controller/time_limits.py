@@ -86,7 +86,8 @@ async def _stop_before_allocation_ends(
         text = (
             f"the allocation ends {end - began:.0f} s after it began, which is less than twice preempt_time={lead_s:g}"
         )
-        warn(f"{text}: the job will not checkpoint and exit early; raise the time limit or lower preempt_time")
+        effect = "the job stops early only at Slurm's --signal, and may then be requeued without having trained"
+        warn(f"{text}: {effect}; raise the time limit or lower preempt_time")
         return
     while end is not None:
         if (left_s := end - early_s(end) - time.time()) > 0 and timing.is_stopping() == was_stopping:

@@ -27,6 +27,7 @@ from ...protocol.messages.codec import decode_from_controller, encode_body, pack
 from ...protocol.messages.controller_agent import Done, FromController, InProgress, Refused
 from ...protocol.run_files.endpoint import Endpoint, EndpointError
 from ...protocol.run_files.keys import JobKeys, KeysError, given_source, keys_from_environment, load_keys
+from ...protocol.run_files.verdict import JobEnd
 from ...protocol.transport.dealer import AgentSocket
 from ...protocol.transport.wire import Connected, HandshakeFailed, Received, WireError
 from .. import job_selection
@@ -203,6 +204,12 @@ def _check_run_dir(run_dir: Path) -> None:
             "under the job's working directory"
         ) from None
     if "verdict.json" in names:  # a later attempt would have moved it away
+        end = JobEnd.read(run_dir / "verdict.json")
+        if end is not None and end.code in (ExitCode.REQUEUE, ExitCode.TERMINATED):
+            raise NotAccepted(
+                f"the job of {run_dir} has ended with code {end.code}, after which it may be requeued: "
+                "if squeue lists it, wait until it runs again, or end it with scancel"
+            )
         raise NotAccepted(f"the job of {run_dir} has ended: name a running one")
     # A recently modified directory may belong to a job that is just starting.
     if "lock" not in names and time.time() - run_dir.stat().st_mtime > REACH_S:

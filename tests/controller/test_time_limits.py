@@ -60,7 +60,7 @@ def test_an_allocation_too_short_for_preempt_time_warns_instead_of_requeueing(sl
     slurm.write_text(stamp(time.time() + 50))
     requests, (warning,) = run_time_limits(Settings(preempt_time=60.0), time.time())
     assert requests == []
-    assert "which is less than twice preempt_time=60" in warning
+    assert warning == Mentions("which is less than twice preempt_time=60", "only at Slurm's --signal")
 
 
 def test_a_failover_controller_near_the_end_requests_the_stop_immediately_as_the_clock(slurm: Path) -> None:

@@ -28,4 +28,12 @@ def test_a_job_that_has_ended_is_not_waited_for(plan: str, tmp_path: Path, capsy
     run_dir = RunDirectory(tmp_path / "run")
     run_dir.write_exit_status(0, "completed")
     assert main(["chaos", plan, "--run-dir", str(run_dir.path)]) == 1
-    assert "has ended" in capsys.readouterr().err
+    assert "has ended: name a running one" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("code", [75, 143])
+def test_a_job_that_may_wait_for_its_requeue_is_referred_to_scancel(code, tmp_path, capsys) -> None:
+    run_dir = RunDirectory(tmp_path / "run")
+    run_dir.write_exit_status(code, "SIGUSR1")
+    assert main(["stop", "--run-dir", str(run_dir.path)]) == 1
+    assert "end it with scancel" in capsys.readouterr().err
