@@ -26,6 +26,7 @@ READER = "print(flush=True); input(); open('/dev/zero', 'rb').read({}); print(fl
 def test_the_default_timeout_limits_the_time_without_reads(monkeypatch, page, limit_s, nbytes, hangs):
     clock, context = trio.testing.MockClock(autojump_threshold=0), mock.Mock()
     limits = context.machine.job.limits = Limits(Settings(**as_fields({SECTIONS: f"setup={limit_s}"})))
+    context.machine.directive.assignments = ()
     monkeypatch.setattr(heartbeats, "time", SimpleNamespace(monotonic=clock.current_time))
     monkeypatch.setattr(heartbeats, "progress_of", lambda beat, compile_s: page)
 

@@ -18,6 +18,7 @@ from perdure.worker_runtime.agent.machine.hang import Limits, RankProgress, Rank
 def test_the_default_timeout_limits_the_time_without_writes(monkeypatch, tmp_path, limit_s, nbytes, hangs):
     clock, context = trio.testing.MockClock(autojump_threshold=0), mock.Mock()
     limits = context.machine.job.limits = Limits(Settings(**as_fields({SECTIONS: f"checkpointing={limit_s}"})))
+    context.machine.directive.assignments = ()
     page = RankProgress(0.0, 0.0, 0.0, 7, (RankSection("checkpointing", 0.0),))
     monkeypatch.setattr(heartbeats, "time", SimpleNamespace(monotonic=clock.current_time))
     monkeypatch.setattr(heartbeats, "progress_of", lambda beat, compile_s: page)
