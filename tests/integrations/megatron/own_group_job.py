@@ -11,10 +11,26 @@ from perdure.tests.integrations.megatron import tiny_bridge
 import torch
 import torch.distributed as dist
 
+
+def wait_for_copies_in_nvrx():
+    """NVRx's synchronous local save does not wait for its copy from the GPU, so a plain run may save zeros."""
+    from nvidia_resiliency_ext.checkpointing.local.ckpt_managers.base_manager import BaseCheckpointManager
+
+    write = BaseCheckpointManager._save_fn
+
+    def write_after_copy(*arguments):
+        torch.cuda.synchronize()
+        write(*arguments)
+
+    BaseCheckpointManager._save_fn = write_after_copy
+
+
 if __name__ == "__main__":
     given = json.loads(sys.argv[1])
     if given.get("enable", True):
         perdure.megatron.enable()
+    else:
+        wait_for_copies_in_nvrx()
     rank = int(os.environ["RANK"])
     torch.cuda.set_device(int(os.environ["LOCAL_RANK"]))
     os.environ["TORCH_NCCL_ASYNC_ERROR_HANDLING"] = "1"
