@@ -39,12 +39,12 @@ def first_step(round: Round, collective_s: float) -> Generator[None]:
         yield
 
 
-def _noting(round: Round, kind: Pass, original: Callable[..., Any]) -> Callable[..., Any]:
-    @functools.wraps(original)
+def _noting(round: Round, kind: Pass, function: Callable[..., Any]) -> Callable[..., Any]:
+    @functools.wraps(function)
     def run_pass(*args: Any, **kwargs: Any) -> Any:
         note_pass(round, kind)
         try:
-            return original(*args, **kwargs)
+            return function(*args, **kwargs)
         finally:
             note_pass(round, None)
 

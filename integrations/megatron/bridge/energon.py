@@ -21,13 +21,14 @@ def correct_early_states(patches: Patches) -> None:
     """Correct the states of all of Energon's loaders until `patches` ends."""
     restored = WeakKeyDictionary[Any, list[Any]]()
 
-    def restore_state_rank(original: Callable[..., None], loader: Any, state: Any) -> None:
-        original(loader, state)
+    def restore_state_rank(original: Callable[..., Any], loader: Any, state: Any, *args: Any, **kwargs: Any) -> Any:
+        result = original(loader, state, *args, **kwargs)
         if state is not None:
             restored[loader] = state.worker_states
+        return result
 
-    def save_state_rank(original: Callable[..., Any], loader: Any) -> Any:
-        state = original(loader)
+    def save_state_rank(original: Callable[..., Any], loader: Any, *args: Any, **kwargs: Any) -> Any:
+        state = original(loader, *args, **kwargs)
         if state is not None and loader.num_workers:
             beginnings = restored.get(loader) or repeat(None)
             state.worker_states = list(map(_corrected, state.worker_states, beginnings))

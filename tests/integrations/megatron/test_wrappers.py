@@ -4,7 +4,7 @@ import ast
 
 from ...tree import ROOT
 
-FIXED = {"__init__", "_read_microbatch"}
+FIXED = {"__init__", "_read_microbatch", "read_microbatch"}
 """A constructor only stores the original, and `__next__` can have no further argument."""
 
 

@@ -59,7 +59,7 @@ def follow_external_loader(
             warn_once(round, f"{problem}. If it does not, {remedy}")
         if reads is None:
             reads = _Reads(_start_watch(round, framework.step, load, remedy))
-            patches.wrap(import_module(ORIGINAL).RerunDataIterator, "__next__", reads.read)
+            patches.wrap(import_module(ORIGINAL).RerunDataIterator, "__next__", reads.read_microbatch)
             patches.wrap(loop, "train_step", reads.run_step)
         reads.add(cast("list[object]", training) if isinstance(training, list) else [training])
 
@@ -147,7 +147,7 @@ class _Reads:
         finally:
             self._is_in_step = False
 
-    def read(self, original: Callable[[object], object], iterator: object) -> object:
+    def read_microbatch(self, original: Callable[[object], object], iterator: object) -> object:
         batch = original(iterator)
         if iterator in self._sources and not current_check().is_in_rerun:
             self._note(self._sources.index(iterator), batch)
