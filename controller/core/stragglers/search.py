@@ -32,7 +32,10 @@ from .comparing import EVIDENCE_THRESHOLD, SIGMAS, sample_noise, slowdowns, spre
 MAX_STRAGGLERS = 64
 """Maximum number of stragglers in one event. Known ones are kept, and then those that cost the most time."""
 WARMUP_SAMPLES = 3
-"""Number of samples that establish a rank's baseline before the rank is compared with it."""
+"""Number of samples that establish a rank's baseline before the rank is compared with it.
+
+The baseline is their median. A GPU reports its waits late, so one sample can include those of the set-up.
+"""
 BASELINE_WINDOW = 50
 """Effective number of samples in the moving average that forms a rank's baseline."""
 RECENT_SAMPLES = 5
@@ -62,6 +65,8 @@ class Track:
     work: float = 0.0
     """Logarithm of the work time per step, in microseconds, between the last two samples."""
     baseline: float = 0.0
+    warmup: tuple[float, ...] = ()
+    """The `work` of the first WARMUP_SAMPLES samples."""
     delta: float = 0.0
     """Change in `work` since the previous sample."""
     regular: float = 0.0
@@ -320,8 +325,9 @@ def _measure(track: Track) -> None:
     track.regular_delta = regular - track.regular
     track.regular = regular
     track.samples += 1
-    if track.samples == 1:
-        track.baseline = track.work
+    if track.samples <= WARMUP_SAMPLES:
+        track.warmup += (work,)
+        track.baseline = median(track.warmup)
     track.change = track.work - track.baseline
 
 
@@ -352,7 +358,7 @@ def _compare_with_past(tracks: list[Track], noise: float, *, enabled: bool) -> N
             # A rank whose speed is unchanged has not slowed down, even if all other ranks became faster.
             track.by_past = min(track.change, slower) if len(known) > 1 else track.change
             track.past_evidence = update_evidence(track.past_evidence, track.by_past, track.allowed(noise))
-    for track in tracks:
+    for track in known:
         # The baseline must not follow a slowdown, which would then become the rank's normal speed.
         if not track.past_evidence:
             track.baseline += track.change / min(track.samples, BASELINE_WINDOW)

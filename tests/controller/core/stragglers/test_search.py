@@ -46,6 +46,16 @@ def test_single_long_step_is_ignored() -> None:
     assert job.found == []
 
 
+@pytest.mark.parametrize("position", range(search.WARMUP_SAMPLES))
+def test_a_rank_is_not_slow_because_one_of_its_first_samples_was_short(position: int) -> None:
+    """A GPU reports its waits late, so an early sample can have those of the set-up, and hardly any work."""
+    job = TrainingRanks(2)
+    job.train(1 + position, {1: 9.0})
+    job.train(1, {0: 0.01, 1: 9.0})
+    job.train(15, {1: 9.0})
+    assert {each.rank for event in job.found for each in event.found} == {1}
+
+
 def test_one_slow_node_of_two_is_detected() -> None:
     job = TrainingRanks(4, 4)
     job.train(4, dict.fromkeys(range(4, 8), 1.4))
