@@ -116,13 +116,17 @@ def test_a_process_that_has_read_another_rank_starts_again_and_the_survivor_stay
 def test_the_scripts_own_reserve_returns_but_does_not_pass_for_rank_0(launch, reads_early):
     source = f"""
         perdure.configure({{"active_world_size": 1, "restart_mode": "process"}})
+        emit("started")
         early = {reads_early} and os.environ["RANK"]
         pretrain(active_world_size=1)
         emit("after", variable=early or os.environ["RANK"])
     """
     job = start(launch, source, nproc=2)
-    job.kill(job.wait_round(0)[0])
+    killed = job.wait_round(0)[0]
+    job.kill(killed)
     last = job.wait_round(1)
+    # The spare can take over before the exit is reported, and a slot gets no new process once the call has returned.
+    job.wait_for(lambda: len(job.events("started", slot=killed.slot)) >= 2, "the killed rank's replacement")
     job.set_flag("finish0")
     assert job.wait_end() == 0
     assert len(job.events("after")) == 2

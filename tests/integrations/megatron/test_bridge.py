@@ -156,7 +156,8 @@ def test_a_straggler_is_named_and_stops_the_job_with_a_checkpoint(pretrain):
     }  # fmt: skip
     train, rare = {"train_iters": 1000}, {"eval_interval": 1000}
     given = options("dp", nvrx_straggler=straggler, train=train, validation=rare, checkpoint={"save_interval": 1000})
-    job = pretrain({**given, "step_s": 0.1, "slow_rank": 1})
+    # The detection takes three steps. They must outlast the report's interval, or the job stops before any scores.
+    job = pretrain({**given, "step_s": 1.0, "slow_rank": 1})
     assert job.wait_end(DEADLINE_S) == 98
     assert {line["rank"] for line in job.log("straggler")} == {1}
     assert tracked_step(job) == job.log("stop_step")[0]["step"]
