@@ -203,6 +203,13 @@ def test_only_one_directory_reaches_into_cpython() -> None:
     assert directories == {"worker_runtime/cpython"}
 
 
+def test_the_package_never_draws_from_the_scripts_generator() -> None:
+    """A draw from Python's global generator changes the training. Use `protocol/host/jitter.py` or an own generator."""
+    draw = re.compile(r"\brandom\.(uniform|random|rand[a-z]+|choices?|shuffle|sample|getrandbits|gauss|\w+variate)\(")
+    texts = {name_of(path): path.read_text() for path in files_of(*PACKAGE_FOLDERS)}
+    assert [name for name, text in texts.items() if "import random\n" in text and draw.search(text)] == []
+
+
 def test_the_core_is_pure() -> None:
     wrong: list[str] = []
     for path in files_of("controller/core"):

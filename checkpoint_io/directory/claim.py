@@ -18,7 +18,6 @@ The storage's `ClaimFile` writes, locks and refreshes the files. All functions b
 import errno
 import hashlib
 import os
-import random
 import socket
 import threading
 import time
@@ -32,6 +31,7 @@ import msgspec
 from msgspec.structs import replace
 
 from ...protocol.checkpoints import JobIdentity
+from ...protocol.host.jitter import jitter
 from ...protocol.host.process_id import ProcessId, boot_id, is_alive, this_process
 from ..storage.claim_file import MISSING
 from ..storage.interface import OpenClaim
@@ -260,7 +260,7 @@ class DirectoryClaim:
                     self._evict(rival)
                 if self._try_to_claim():
                     break
-            time.sleep(random.uniform(0.05, 0.25))
+            time.sleep(jitter(0.05, 0.25))
         return None
 
     def _try_to_claim(self) -> bool:

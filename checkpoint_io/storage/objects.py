@@ -7,7 +7,6 @@ would then fail against itself when it is repeated. So the object is read after 
 
 import errno
 import os
-import random
 import re
 import secrets
 import tempfile
@@ -21,6 +20,7 @@ from typing import Any, BinaryIO, TypeVar
 
 from ...protocol.host.directory_trial import TRIAL, problem_of
 from ...protocol.host.files import TRANSIENT
+from ...protocol.host.jitter import jitter
 from ...protocol.host.limited_reads import RECORD_LIMIT, FileTooLarge, check_size
 from ...protocol.host.memory import room
 from ...protocol.host.syscalls import memfd_create
@@ -249,7 +249,7 @@ class ObjectPath:
             if found[1] != version:
                 raise FileExistsError(errno.EEXIST, "another process has written it", str(self))
             if tries < SWAP_TRIES:  # the store may have throttled the write, or aborted it for a concurrent one
-                time.sleep(random.uniform(0.5, 1.0) * FIRST_PAUSE_S * 2**tries)
+                time.sleep(jitter(0.5, 1.0) * FIRST_PAUSE_S * 2**tries)
         raise StoreError(errno.ENXIO, "the store rejects a conditional write whose condition holds", str(self))
 
     def upload(

@@ -11,7 +11,6 @@ import errno
 import fcntl
 import hashlib
 import os
-import random
 import secrets
 import threading
 import time
@@ -22,6 +21,7 @@ from pathlib import Path
 from ...controller.journal.lease import FLOCK, NO_LOCKS
 from ...protocol.host.background import start_thread
 from ...protocol.host.files import remove_file
+from ...protocol.host.jitter import jitter
 from ...protocol.host.process_id import boot_id
 
 BEAT_S = 1.0
@@ -63,7 +63,7 @@ class LaunchLiveness:
         interval_s = BEAT_S * max(1.0, agents / BEATING_AGENTS)
 
         def run() -> None:
-            while not self._closed.wait(random.uniform(0.0, 2 * interval_s)):
+            while not self._closed.wait(jitter(0.0, 2 * interval_s)):
                 self._beat(key)
 
         thread = start_thread("perdure-launch", run)

@@ -21,7 +21,7 @@ def test_only_an_attempt_of_the_same_series_waits_for_a_live_claim(tmp_path, mon
     with pytest.raises(DirectoryInUse):
         claim_of("c", "theirs").hold()
     retries = threading.Event()
-    monkeypatch.setattr(claim.random, "uniform", lambda *_: retries.set() or 0.01)
+    monkeypatch.setattr(claim, "jitter", lambda *_: retries.set() or 0.01)
     with ThreadPoolExecutor() as pool:
         held = pool.submit(new.hold)
         assert retries.wait(30)

@@ -7,6 +7,7 @@ import shlex
 import pytest
 
 from perdure.cli.launch import container_prefix, run_command
+from perdure.cli.launch.launch_liveness import LaunchLiveness
 from perdure.cli.main import main
 from perdure.protocol.exit_codes import ExitCode
 
@@ -24,6 +25,7 @@ def perdure(tmp_path, monkeypatch, capsys):
     monkeypatch.setattr(os, "environ", {"PATH": str(tmp_path)})
     monkeypatch.setattr(run_command, "run_agent", lambda options: 0)
     monkeypatch.setattr(run_command.early_signals, "hold", list)
+    monkeypatch.setattr(LaunchLiveness, "keep_beating", lambda *arguments: None)  # its thread would outlive the test
     monkeypatch.setattr(container_prefix, "PROC", tmp_path / "proc")
     monkeypatch.chdir(tmp_path)
 
