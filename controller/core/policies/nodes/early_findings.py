@@ -106,13 +106,29 @@ def prefer_healthy(job: JobState, ready: list[SlotRecord], size: int) -> list[Sl
 def expects_better_slots(job: JobState, ready: list[SlotRecord], size: int) -> bool:
     """Whether `size` ranks would need a node whose network is in doubt, only because other processes still start.
 
-    The process of a hot spare is ready at once, so such a node would otherwise win every race for a rank.
+    The process of a hot spare is ready at once, so such a node would otherwise win every race for a rank. The doubts
+    have the order of `prefer_healthy`, because a node with a lesser doubt is worth the wait too.
     """
-    groups = chain(bad_ports.dead_groups(job), bad_ports.flapped_groups(job), _benched(job), _failed_stand_ins(job))
-    avoided = set(chain(*groups, *_unwritable(job)))
-    avoided.update(slot for slot in bad_ports.worse_slots(job) if _is_spare(job, slot))
-    if not avoided:
-        return False
+    worse_spares = [slot for slot in bad_ports.worse_slots(job) if _is_spare(job, slot)]
+    worst_first = (
+        bad_ports.dead_groups(job),
+        _unwritable(job),
+        bad_ports.flapped_groups(job),
+        _benched(job),
+        _failed_stand_ins(job),
+        [worse_spares],
+    )
+    avoided: set[SlotRecord] = set()
+    for groups in worst_first:
+        further = set(chain(*groups)) - avoided
+        avoided |= further
+        if further and _expects_other_slots(job, ready, size, avoided):
+            return True
+    return False
+
+
+def _expects_other_slots(job: JobState, ready: list[SlotRecord], size: int, avoided: set[SlotRecord]) -> bool:
+    """Whether `size` ranks need slots of `avoided` now, and fewer of them once the starting processes are ready."""
     settings = job.settings
     usable_now = count_usable([slot for slot in ready if slot not in avoided], settings.segment_size)
     if usable_now >= size:

@@ -98,6 +98,22 @@ def test_a_process_that_starts_slowly_loses_its_rank_to_a_dead_port_only_at_its_
     assert nodes(core) == ("n0 n3 n2" if starts else "n0 n3 n1")
 
 
+def test_a_node_that_is_only_in_doubt_is_waited_for_rather_than_replaced_by_a_dead_port():
+    core = start()
+    fail(core, n1=[FLAP, DOWN])
+    train(core)
+    core.gone("n2/0")
+    findings = {"n1": [DOWN], "n2": [FLAP]}
+    for agent in core.nodes:
+        core.checked(agent, *findings.get(agent, []))
+    core.settle()
+    assert core.phase is JobPhase.PLANNING
+    core.respawn("n2/0")
+    while core.phase is JobPhase.PLANNING:
+        core.wait()
+    assert nodes(core) == "n0 n3 n2"
+
+
 @pytest.mark.parametrize(("later", "after_progress"), [([], []), ([DOWN], ["host1"])])
 def test_without_a_spare_the_ranks_stay_and_a_flap_counts_until_the_next_progress(later, after_progress):
     core = start(nodes=3)
