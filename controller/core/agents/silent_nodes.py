@@ -188,12 +188,11 @@ def review(job: JobState) -> bool:
         _end_with_return(job, wait)
         return True
     if _is_stopping(job):
+        _note_unreached(job, wait)
         _give_up(job, wait, "the job stops")
         return True
     if job.now >= job.timers[Timer.ATTACH]:
-        nodes = {agent.node for agent in wait.missing}
-        if len(nodes) > 1:
-            job.silence.unreached_nodes |= nodes
+        _note_unreached(job, wait)
         _give_up(job, wait, "it has not come back")
         return True
     has_arrivals = has_changed and len(job.roster.attached) > wait.attached_count
@@ -201,6 +200,13 @@ def review(job: JobState) -> bool:
         wait.is_replaceable = True
         job.suspend_timers(min(job.timers[Timer.ATTACH], job.now + RECONNECT_S), least_s=RECONNECT_S)
     return False
+
+
+def _note_unreached(job: JobState, wait: SilenceWait) -> None:
+    """Keep the requeue from excluding the missing nodes, if they are several."""
+    nodes = {agent.node for agent in wait.missing}
+    if len(nodes) > 1:
+        job.silence.unreached_nodes |= nodes
 
 
 def _has_enough_slots(job: JobState, wait: SilenceWait) -> bool:

@@ -36,7 +36,7 @@ class SilentNodes:
     waited_s: float = 0.0
     """How long the job has waited without success since the last round began."""
     unreached_nodes: set[str] = field(default_factory=set[str])
-    """The nodes that have stayed silent together for the whole wait. A requeue does not exclude them."""
+    """The nodes that have stayed silent together until the wait has ended. A requeue does not exclude them."""
     ended_at_age_s: float | None = None
     """The job's age when all silent nodes were back, unless a round has been excused for that."""
     excused_step: int = -1

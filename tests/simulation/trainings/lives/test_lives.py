@@ -40,6 +40,7 @@ def test_a_life_of_a_month(seed: int) -> None:
 def test_lives_with_new_seeds() -> None:
     first = secrets.randbelow(1 << 32)
     for seed in range(first, first + 100):
+        print(f"to see the trace: python -m tests.simulation.trainings.lives {seed}")
         Life.of_seed(seed).run()
 
 
@@ -72,6 +73,14 @@ def life_with(kind: str, lasts_s: float) -> Life:
 def test_an_outage_costs_no_node(kind: str, lasts_s: float, restarts: int) -> None:
     life = life_with(kind, lasts_s)
     assert life.incidents[0].strikes == restarts
+    assert life.scheduler.excluded == []
+
+
+@pytest.mark.parametrize("lead_s", [20.0, 100.0])
+def test_nodes_that_are_silent_together_at_the_time_limit_are_not_excluded(lead_s: float) -> None:
+    incident = draw("several nodes go silent", Random(0))
+    incident.lasts_s = 200.0
+    life = Life(0, 1, [(4 * HOUR_S - lead_s, incident)]).run()
     assert life.scheduler.excluded == []
 
 
