@@ -136,7 +136,9 @@ def test_a_simulated_fault_happens_once_and_timeouts_are_learned(pretrain, undis
     given = {**options("dp", ft=ft, **blocks), "step_s": 0.1}
     job = pretrain(given)
     assert job.wait_end(DEADLINE_S) == 0
-    assert [(line["rank"], line["kind"]) for line in job.log("fault") if line["level"] == "error"] == [(1, "signal")]
+    faults = [(line["rank"], line["kind"]) for line in job.log("fault") if line["level"] == "error"]
+    # The kill comes at a time, and not at a step. It may leave rank 0 in a call that NCCL's abort does not end.
+    assert faults in ([(1, "signal")], [(1, "signal"), (0, "barrier_late")])
     assert tracked_step(job) == 19
     assert any("step" in text for text in logged(job, "learned"))
 

@@ -196,13 +196,19 @@ def _is_doubtful_standby(attempt: Attempt, checkpoint: Checkpoint) -> bool:
     return is_standby and bool(last.faults) and not has_replaced
 
 
+def _has_trained_on_from_fallback(attempt: Attempt, best: Checkpoint, end: Finished) -> bool:
+    """Whether the reported step was saved after `best` had been quarantined, so that it is the newest checkpoint."""
+    reported = (each for each in attempt.training.stored() if each.step == end.safe_step)
+    return best.save in attempt.training.quarantined and any(each.written_at > best.written_at for each in reported)
+
+
 def check_end(attempt: Attempt, end: Finished) -> None:
     """Check the job's exit code and the step that it reports as safe."""
     training, best = attempt.training, attempt.training.best()
     text = f"exit code {end.code} ({end.reason})"
     if training.directory is not None and best is not None:
         require(end.code != ExitCode.CHECKPOINTS_SPENT, Rule.EVIDENCE, f"{text}, although {best} is intact")
-        if end.code == ExitCode.NO_PROGRESS:
+        if end.code == ExitCode.NO_PROGRESS and not _has_trained_on_from_fallback(attempt, best, end):
             require(end.safe_step >= best.step, Rule.EVIDENCE, f"step {end.safe_step} is reported instead of {best}")
         require(attempt.rounds or end.code != ExitCode.FAILED or training.has_syntax_error, Rule.ROLLBACK, text)
     if attempt.rounds and not attempt.rounds[-1].is_abandoned:
