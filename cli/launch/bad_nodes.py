@@ -32,6 +32,7 @@ def bad_nodes(state: JobState, incidents: Iterable[Incident]) -> list[str]:
     broken |= {each.node for each, found in state.preventive.by_slot.items() if found.problem is Problem.BROKEN_GPU}
     suspect = {each.node for each in slots if each.suspect or each.failed_starts > START_FAILURES_LIMIT}
     blaming = [each for each in incidents if each.remedy.blames_node]
+    blaming = [each for each in blaming if each.round not in state.silence.explained_rounds]
     blaming = [each for each in blaming if each.kind not in LOSSES or each.node not in state.silence.unreached_nodes]
     if not state.roster.agents_not_lost():
         # The whole step was killed, so the node that was missed first is no more to blame than the others.

@@ -36,6 +36,9 @@ from . import intake, sizing
 RECONNECT_S = 15.0
 """How long an agent may need to reconnect once its network is back."""
 
+EXPLAINED_LIMIT = 100
+"""How many rounds are remembered whose failure an outage explains."""
+
 FREE_ROUNDS = 3
 """How many rounds may fail through such outages without a new step, before they count as failures."""
 
@@ -275,6 +278,7 @@ def excuses(job: JobState, blame: RootCause) -> bool:
     reports = (blame.cause, *blame.companions)
     if any(report.strength is Strength.CULPRIT and report.fault.kind not in _LOST for report in reports):
         return False
+    silence.explained_rounds = (*silence.explained_rounds, job.round.index)[-EXPLAINED_LIMIT:]
     if silence.excused_step != job.budget.reached:
         silence.excused_step = job.budget.reached
         silence.excused_count = 0

@@ -39,6 +39,8 @@ class SilentNodes:
     """The nodes that have stayed silent together until the wait has ended. A requeue does not exclude them."""
     ended_at_age_s: float | None = None
     """The job's age when all silent nodes were back, unless a round has been excused for that."""
+    explained_rounds: tuple[int, ...] = ()
+    """The rounds that have failed because of an outage. A requeue excludes no node for them."""
     excused_step: int = -1
     excused_count: int = 0
     """How many failed rounds were excused while `excused_step` was the highest step."""

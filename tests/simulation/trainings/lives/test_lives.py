@@ -23,8 +23,10 @@ from .oracle import Rule
 
 pytestmark = pytest.mark.slow
 
-SEEDS = (0, 1, 2, 117, 228)
-"""In the last two, the hot spare that replaces a suspect has a defect of its own."""
+SEEDS = (0, 1, 2, 117, 228, 7000081)
+"""In 117 and 228, the hot spare that replaces a suspect has a defect of its own. In 7000081, a hang names a node
+that is silent together with others.
+"""
 SEARCHED_SEEDS = 10
 READ_ONLY = "a node cannot write checkpoints"
 CASES = list(product(INCIDENTS, (True, False)))
