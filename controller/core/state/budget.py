@@ -257,14 +257,17 @@ class Budget:
             self._progressed()
             self.infrastructure = InfrastructureStreak()
 
+        # After a fallback, a job that saves and fails ever later is not looping, although no step is new.
+        is_catching_up = round.checkpoints.saved_step >= 0 and 0 <= self.streak.step < step
+        has_advanced = (has_new_step or is_long or is_catching_up) and not self.repeats_bug(cause)
+        # This ends the streaks even if the round is not counted, because the next failure would not see its progress.
+        if has_advanced:
+            self.streak = Streak(round.index)
+            self.node_streak = NodeStreak()
+            self.infrastructure = InfrastructureStreak()
+
         if not self._excuse_first_loss(round, report):
-            # After a fallback, a job that saves and fails ever later is not looping, although no step is new.
-            is_catching_up = round.checkpoints.saved_step >= 0 and 0 <= self.streak.step < step
-            has_advanced = (has_new_step or is_long or is_catching_up) and not self.repeats_bug(cause)
-            if has_advanced:
-                self.node_streak = NodeStreak()
-                self.infrastructure = InfrastructureStreak()
-            if has_advanced or not self.streak.is_continued_by(cause):
+            if not self.streak.is_continued_by(cause):
                 self.streak = Streak(round.index)
             self.streak.add(cause, step, restored, round.times.ran_s)
             self._signatures.append(cause.signature)

@@ -103,6 +103,7 @@ REGRESSIONS = {
     8_000_135: "a rank is killed after the training, while its writer copies the last checkpoint",
     8_000_345: "a stop between two rounds, with the newest step on the local tier",
     8_222_572: "a death and a stop, before the ranks have reported the cost of their first standby checkpoint",
+    6_869_860: "new processes cure a crash and save, a node is lost, and the reused processes crash again",
     4_195_255_229: "a stop loses its only node, after a failed local checkpoint and before any other",
 }
 """Seeds that have found a bug in the core or in the checks."""

@@ -237,6 +237,20 @@ def test_many_node_losses_before_the_first_step_are_not_counted() -> None:
     assert core.state.budget.restarts == 0
 
 
+@pytest.mark.parametrize(("step", "ends"), [(5, True), (6, False)])
+def test_progress_before_the_loss_of_a_node_ends_a_streak_of_failures(step: int, ends: bool) -> None:
+    core = CoreHarness((1, 1)).form()
+    for _ in range(2):
+        core.report("n0/0", step=5)
+        assert fail(core, "a")
+    core.report("n0/0", step=step)
+    core.link_lost("n1")
+    core.wait()
+    core.settle()
+    core.report("n0/0", step=5)
+    assert fail(core, "a") is not ends
+
+
 def test_repeated_losses_of_the_same_node_are_counted() -> None:
     core = CoreHarness((1, 1), with_(num_in_job_restarts=3)).form()
     losses = 0
