@@ -234,8 +234,17 @@ def _check_local_tier(attempt: Attempt, code: int, text: str) -> None:
         was_reported = checkpoint.written_at < attempt.started_at + attempt.ending_at - NOTICED_S
         if not (is_current and is_trusted and was_reported) or _is_doubtful_standby(attempt, checkpoint):
             continue
+        if _is_unidentifiable(attempt, checkpoint):
+            continue
         if nodes and training.disks.is_complete_locally(save, nodes):
             require(save.step <= stored_step, Rule.NOTHING_BEHIND, f"{text}, and {save} is only on the local tier")
+
+
+def _is_unidentifiable(attempt: Attempt, checkpoint: Checkpoint) -> bool:
+    """Whether an earlier job has stored no identity and left nothing in `save`, so that it may be of any training."""
+    if not checkpoint.is_old_format or attempt.is_old_release:
+        return False
+    return not any(each.is_old_format for each in attempt.training.stored())
 
 
 def _check_last_standby(attempt: Attempt, text: str) -> None:
