@@ -105,6 +105,7 @@ REGRESSIONS = {
     8_222_572: "a death and a stop, before the ranks have reported the cost of their first standby checkpoint",
     6_869_860: "new processes cure a crash and save, a node is lost, and the reused processes crash again",
     1_500_000_042: "a job that stored no identity has left only local checkpoints",
+    4_000_000_065: "the only rank is killed while it writes two checkpoints",
     4_195_255_229: "a stop loses its only node, after a failed local checkpoint and before any other",
 }
 """Seeds that have found a bug in the core or in the checks."""

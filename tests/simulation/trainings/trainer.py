@@ -537,7 +537,7 @@ class Trainer(SimRank):
         come_back = partial(super()._come_back, fault)
         if self.attempt.carries_writes:
             self._offer_shards(with_standby=fault is None)
-        elif self.attempt.slow_write_s is not None:
+        elif self.attempt.slow_write_s is not None or self._has_backlog:
             staged = ((save, tier) for (save, _), tiers in self._writing.items() for tier in tiers)
             self.say(SaveReports(tuple(SaveReport(save, SaveEvent.PROGRESS, tier, self.rank) for save, tier in staged)))
         if not self.training.marks_updates or self.step < 0:
@@ -609,7 +609,22 @@ class Trainer(SimRank):
             self.is_retired = self.attempt.spends_processes
         if self.attempt.carries_writes and self.alive and self.agent.alive and self.round != NO_ROUND:
             self._offer_shards(with_standby=self.place is Place.INSIDE and self._left is None)
+        elif self.alive and self.agent.alive and self._has_backlog:
+            for (save, rank), tiers in self._writing.items():
+                for tier in tiers:
+                    self._report(save, rank, tier, GIVEN_UP)  # as the agent's `StagedShards.give_up` does
         super().die(code)
+
+    @property
+    def _has_backlog(self) -> bool:
+        """Whether a fast writer has two durable checkpoints to write, so that a fault may lose more than two intervals.
+
+        A real rank or its agent reports every unwritten shard after a fault. The simulation omits those reports
+        for fast writes, unless the controller needs them to explain the loss.
+        """
+        if self.attempt.slow_write_s is not None or self._is_rescuing:
+            return False
+        return sum(Tier.DURABLE in tiers for tiers in self._writing.values()) > 1
 
     def _offer_shards(self, *, with_standby: bool) -> None:
         is_unsaved = self.step == self.truth.step and self.step not in self._saved and not self._is_rescuing

@@ -6,7 +6,7 @@ import pytest
 from perdure.controller.core.saves.risk import loss_reasons, lost_work
 from perdure.controller.core.state.commands import Log
 from perdure.controller.core.state.events import SetbackFound
-from perdure.protocol.checkpoints import Tier
+from perdure.protocol.checkpoints import SaveEvent, ShardFailure, Tier
 from perdure.protocol.control.script_requests import FrameworkCheckpoint
 from perdure.protocol.lost_work import Setback
 from perdure.protocol.reports.risk import Gap, Protection, ReplicaReach, RiskReport
@@ -69,6 +69,19 @@ def test_a_loss_beyond_the_stated_risk_gets_one_warning(protection, step, step_s
     core = training(protection, step_s=step_s)
     core.again(step=step)
     core.again()
+    assert losses(core) == expected
+
+
+@pytest.mark.parametrize(("step_s", "expected"), [(0.01, []), (2.0, [(250, 100, "late_checkpoint")])])
+def test_the_unwritten_shards_of_a_killed_rank_explain_the_loss_of_two_intervals(step_s, expected):
+    core = training(Protection(), step_s=step_s)
+    core.report("n1/0", step=450)
+    for step in (300, 400):
+        shard = core.save_report(core.save(step), SaveEvent.FAILED, Tier.DURABLE, 1, failure=ShardFailure.GIVEN_UP)
+        core.report_saves("n1", shard)
+    core.gone("n1/0")
+    core.respawn("n1/0")
+    core.settle()
     assert losses(core) == expected
 
 
