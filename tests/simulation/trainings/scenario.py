@@ -66,7 +66,7 @@ class Scenario:
             for training in self._trainings:
                 while not training.has_ended:
                     self._run_attempt(training, [])
-        except AssertionError as error:
+        except BaseException as error:  # also an error in the core, and the test's timeout
             error.add_note(f"to see the trace: python -m tests.simulation.trainings {self._seed}")
             raise
         return self
