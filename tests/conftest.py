@@ -26,6 +26,7 @@ from .lost_work import no_work_is_lost  # noqa: F401
 from .s3.fixtures import s3, s3_server  # noqa: F401
 from .shares.selection import Selection, cases_of
 from .slurm.crashes import ClusterCrashes
+from .slurm.harness import wait_for_ending_jobs
 from .strays import Strays
 from .suites import SUITES, StrictSkips, belongs_to, markers_of, worker_group
 from .switched_off import no_part_is_switched_off  # noqa: F401
@@ -129,6 +130,13 @@ def memory() -> Iterator[Path]:
     """Yield a directory in /dev/shm, because an fsync on a busy disk can take seconds."""
     with tempfile.TemporaryDirectory(dir="/dev/shm") as folder:
         yield Path(folder)
+
+
+@pytest.fixture(autouse=True)
+def slurm_nodes_are_free(request: pytest.FixtureRequest) -> None:
+    """Slurm's tests name the nodes of their jobs, so no job of an earlier test may still hold one."""
+    if request.node.get_closest_marker("slurm"):
+        wait_for_ending_jobs()
 
 
 def missing() -> dict[str, str]:

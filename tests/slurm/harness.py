@@ -305,6 +305,16 @@ def node_state(node: str) -> str:
     return slurm("sinfo", "--noheader", "--Node", f"--nodes={node}", "--format=%T").split()[0]
 
 
+def wait_for_ending_jobs() -> None:
+    """Wait for the jobs that have preempted a test's job, and for all jobs whose nodes still run their epilog."""
+
+    def ending() -> list[str]:
+        jobs = slurm("squeue", "--noheader", "--me", "--format=%i %P %T").splitlines()
+        return [job for job in jobs if " hi " in job or job.endswith("COMPLETING")]
+
+    until(lambda: not ending(), lambda: f"these jobs leave the queue: {ending()}")
+
+
 @contextmanager
 def slurmctld_away() -> Iterator[None]:
     """Stop slurmctld, and start it again afterwards. It keeps its jobs. Slurm's commands fail meanwhile."""

@@ -20,6 +20,14 @@ PYXIS = Path(__file__).with_name("pyxis")
 GRACE_PARTITION = "gr"
 """Its jobs get a GraceTime when a job of the partition `hi` preempts them."""
 
+SRUN_THAT_FREES_ITS_NODE = """
+srun() {
+    command srun "$@" || return
+    while [ -n "$(squeue --noheader --me --states=completing)" ]; do sleep 0.1; done
+}
+"""
+"""In `srun ... | sbatch`, srun's node may still run its epilog, and tests expect their job on the first nodes."""
+
 
 def user_environment():
     """Return the environment of a user who has perdure in PATH and none of its settings."""
@@ -62,6 +70,7 @@ def submitted_plainly(job, env, *, nodes, nproc, arguments=()):
 def submitted_in_container(job, env, *, nodes, nproc, arguments=(), directories=()):
     """Run the guide's command for pyxis. See `with_pyxis` for `env` and `directories`."""
     command = readme_command("--container-image", nodes=nodes, nproc=nproc, arguments=arguments, page=GUIDE)
+    command = SRUN_THAT_FREES_ITS_NODE + command
     with _submitted(job, command, with_pyxis(env, job.folder.with_name("image"), directories)):
         yield
 

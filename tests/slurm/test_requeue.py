@@ -78,6 +78,7 @@ def training(tmp_path, submitted=submitted_plainly, **environ):
     try:
         with submitted(job, user_environment() | FAST_LOSS | environ, nodes=2, nproc=1, arguments=[str(job.folder)]):
             job.wait_round(0, size=2)
+            assert job.slurm_state()["NodeList"] == "n[0-2]", job.story()
             until(lambda: job.log("running"), job.story)
             yield job
     finally:
@@ -119,7 +120,7 @@ def test_a_node_that_reboots_in_time_costs_a_requeue_and_no_other_node_is_blamed
         assert job.slurm_state()["ExcNodeList"] in ("(null)", "n1"), job.story()
         job.wait_round(0, size=2, attempt=2)
         assert job.finish() == ("COMPLETED", "0:0"), job.story()
-        assert "retry 1 of 2" in job.output.read_text()
+        assert "retry 1 of 2" in job.output.read_text(), job.story()
 
 
 @pytest.mark.parametrize(
