@@ -32,7 +32,7 @@ def bad_nodes(state: JobState, incidents: Iterable[Incident]) -> list[str]:
     broken |= {each.node for each, found in state.preventive.by_slot.items() if found.problem is Problem.BROKEN_GPU}
     suspect = {each.node for each in slots if each.suspect or each.failed_starts > START_FAILURES_LIMIT}
     blaming = [each for each in incidents if each.remedy.blames_node]
-    blaming = [each for each in blaming if each.round not in state.silence.explained_rounds]
+    blaming = [each for each in blaming if not _was_silent(state, each)]
     blaming = [each for each in blaming if each.kind not in LOSSES or each.node not in state.silence.unreached_nodes]
     if not state.roster.agents_not_lost():
         # The whole step was killed, so the node that was missed first is no more to blame than the others.
@@ -42,6 +42,11 @@ def bad_nodes(state: JobState, incidents: Iterable[Incident]) -> list[str]:
     # What fails on every node is the program, the network or the whole step.
     is_general = suspect >= {each.node for each in slots}
     return sorted(broken) + ([] if is_general else sorted(suspect - broken - {""}))
+
+
+def _was_silent(state: JobState, incident: Incident) -> bool:
+    """Whether the incident names a node that was silent together with others, in the outage that explains its round."""
+    return incident.round is not None and incident.node in state.silence.explained_rounds.get(incident.round, ())
 
 
 def write_bad_nodes(run_dir: Path, state: JobState, attempt: int) -> str:

@@ -62,6 +62,21 @@ def test_a_requeue_does_not_avoid_nodes_that_have_stayed_silent_together(tmp_pat
     assert not (tmp_path / FILE_NAME).exists()
 
 
+@pytest.mark.parametrize(("agent", "nodes"), [("n1", []), ("n0", ["host0"])])
+def test_an_outage_excuses_only_the_nodes_that_were_silent(tmp_path, agent, nodes):
+    core = running_job(max_rank_faults=None)
+    cut(core, "n1", "n2")
+    core.attach("n1", "n2")
+    core.link_lost(agent)
+    core.wait()
+    core.settle()
+    assert (core.index, core.state.budget.rank_faults) == (1, 0)
+    write_history(core, tmp_path)
+    write_bad_nodes(tmp_path, core.state, 1)
+    file = tmp_path / FILE_NAME
+    assert (file.read_text().split() if file.exists() else []) == nodes
+
+
 def test_a_requeue_avoids_a_failing_gpu_on_which_the_ranks_have_stayed():
     core = moves.training(spares=0)
     moves.find(core, "n0", moves.ROW)

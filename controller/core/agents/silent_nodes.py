@@ -8,7 +8,7 @@ Rules:
 3. Nodes reach `heartbeat_timeout` seconds apart. So the wait already begins for the first one if another node is
    overdue. It ends after a further `heartbeat_timeout` if that node was only late.
 4. Once enough nodes have returned or joined for the job to go on, the missing ones have only RECONNECT_S.
-5. If all nodes return, the round that has lost its connections is charged to no budget, and counts against no node.
+5. If all nodes return, the round that has lost its connections counts against no budget, and against none of them.
 6. If several stay silent, the requeue excludes none of them. A scheduler hands out no node that does not respond.
 
 Declaring the nodes lost and then waiting for replacements was rejected: it always costs a restart, and it closes the
@@ -240,6 +240,7 @@ def on_down(job: JobState, event: NodesDown) -> None:
 def _end_with_return(job: JobState, wait: SilenceWait) -> None:
     _end(job)
     job.silence.ended_at_age_s = job.age_s
+    job.silence.returned_nodes = wait.nodes
     text = f"the silent nodes are back after {job.now - wait.since:.0f} s: {wording.listing(sorted(wait.nodes))}"
     job.log(SilentNodesEvent(text))
 
@@ -278,7 +279,9 @@ def excuses(job: JobState, blame: RootCause) -> bool:
     reports = (blame.cause, *blame.companions)
     if any(report.strength is Strength.CULPRIT and report.fault.kind not in _LOST for report in reports):
         return False
-    silence.explained_rounds = (*silence.explained_rounds, job.round.index)[-EXPLAINED_LIMIT:]
+    silence.explained_rounds[job.round.index] = set(silence.returned_nodes)
+    if len(silence.explained_rounds) > EXPLAINED_LIMIT:
+        del silence.explained_rounds[min(silence.explained_rounds)]
     if silence.excused_step != job.budget.reached:
         silence.excused_step = job.budget.reached
         silence.excused_count = 0

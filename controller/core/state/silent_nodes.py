@@ -39,8 +39,10 @@ class SilentNodes:
     """The nodes that have stayed silent together until the wait has ended. A requeue does not exclude them."""
     ended_at_age_s: float | None = None
     """The job's age when all silent nodes were back, unless a round has been excused for that."""
-    explained_rounds: tuple[int, ...] = ()
-    """The rounds that have failed because of an outage. A requeue excludes no node for them."""
+    returned_nodes: set[str] = field(default_factory=set[str])
+    """The nodes that were silent in the outage that has ended at `ended_at_age_s`."""
+    explained_rounds: dict[int, set[str]] = field(default_factory=dict[int, set[str]])
+    """The silent nodes of each round that has failed because of an outage. A requeue excludes none of them for it."""
     excused_step: int = -1
     excused_count: int = 0
     """How many failed rounds were excused while `excused_step` was the highest step."""
