@@ -31,6 +31,7 @@ from typing import NamedTuple
 from .....protocol.faults import ErrorOrigin, Fault, FaultKind
 from .....protocol.host.text import counted
 from .....protocol.log_events.faults import RestartModeEvent
+from ...saves.resume import reached
 from ...saves.trust import quarantine
 from ...state.blame import RootCause
 from ...state.budget import SAME_FAILURE_LIMIT
@@ -199,8 +200,10 @@ def _has_varying_failures(job: JobState) -> bool:
 
 def _repetition_of_program(job: JobState, cause: Fault) -> _Repetition:
     streak = job.budget.streak
-    blames_checkpoint = streak.count >= SAME_FAILURE_LIMIT and quarantine.is_suspect(job, cause)
-    return _Repetition(streak.count, streak.lasted_s, _is_loop(job, cause) or blames_checkpoint)
+    # A requeued job may have reported no step yet. Earlier attempts have, so its progress is not unknown.
+    blames_node = reached.has_worked(job) and suspect_nodes.suspect_node(job) is not None
+    has_suspect = streak.count >= SAME_FAILURE_LIMIT and (blames_node or quarantine.is_suspect(job, cause))
+    return _Repetition(streak.count, streak.lasted_s, _is_loop(job, cause) or has_suspect)
 
 
 def _is_loop(job: JobState, cause: Fault) -> bool:

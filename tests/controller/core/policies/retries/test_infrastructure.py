@@ -32,6 +32,7 @@ CLOSED = {**NETWORK, "message": "socketProgress: Connection closed by remote pee
 FABRIC_MANAGER = {"error": "RuntimeError", "message": "cudaGetDeviceCount(). Error 802: system not yet initialized"}
 MULTICAST = {"error": "DistBackendError", "message": "NCCL error in: NCCLUtils.cpp:93, unhandled cuda error"}
 STALE = {"error": "OSError", "message": "OSError: [Errno 116] Stale file handle: '/data/train.idx'"}
+NO_MOUNT = {"error": "FileNotFoundError", "message": "FileNotFoundError: [Errno 2] No such file or directory"}
 OOM = {"kind": FaultKind.OOM, "code": 9, "error": ""}
 WORKER_OOM = {"error": "RuntimeError", "message": "DataLoader worker (pid 7) is killed by signal: Killed."}
 UNREADABLE = "RestoreError: step 80 cannot be restored: shard 1: durable tier: [Errno 5] Input/output error"
@@ -490,6 +491,14 @@ def test_the_victims_of_a_rank_that_returns_early_do_not_blame_the_network():
     assert (core.logged("outage"), core.logged("sit_out"), core.logged("bad_node")) == ([], [], [])
 
 
+def test_a_requeued_job_spends_only_three_rounds_on_a_node_that_fails_before_the_first_step():
+    first = Cluster()
+    first.stop_at_once(ExitCode.REQUEUE, "the time limit")
+    core = first.requeued()
+    core.fail_while(on_node(core, "n3", NO_MOUNT))
+    assert (core.phase, core.index, excluded(core)) == (JobPhase.RUNNING, 3, {"n3"})
+
+
 def test_a_low_limit_still_leaves_a_round_without_the_suspect():
     core = Cluster(num_in_job_restarts=2)
     core.fail_while(on_node(core, "n3", NETWORK))
@@ -509,7 +518,7 @@ def test_a_training_without_a_finished_step_gets_no_benefit(fault, step):
     "fault",
     [
         {"error": "ValueError", "message": "ValueError: a bad sample"},
-        {"error": "FileNotFoundError", "message": "FileNotFoundError: [Errno 2] No such file or directory"},
+        NO_MOUNT,
         {"error": "DistBackendError", "message": "NCCL error in: NCCLUtils.cpp:93, invalid usage"},
         {"error": "DistBackendError", "message": "NCCL error, unhandled cuda error: Cuda failure 2 'out of memory'"},
         {"kind": FaultKind.SOFT_HANG},
