@@ -44,6 +44,8 @@ class Evidence:
     """The hot spares that have had the failure with a suspect's ranks. They are no suspects themselves."""
     is_widespread: bool = False
     """Whether more than a few nodes have reported the failure, or all of them."""
+    is_hidden_by_outage: bool = False
+    """Whether the latest round has failed on many nodes during the sit-outs. The other fields omit such rounds."""
     has_followed_ranks: bool = False
     """Whether the failure has recurred on a node that has taken a suspect's ranks, also after a requeue."""
     last_fault: Fault | None = None

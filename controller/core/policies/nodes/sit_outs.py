@@ -11,6 +11,7 @@ The error of a bad path appears at either of its ends, so the node that reports 
 5. If the spare has the failure too, that has followed the ranks. A requeue then avoids no suspect. A spare that
    was in doubt before proves nothing (`JobState.was_in_doubt`), and neither does one that fails in another way.
 6. Otherwise a requeue avoids at most AVOIDED_LIMIT suspects that have recurred, which covers both ends of one path.
+7. A round that fails on many nodes tests no suspect. So an outage suspends the sit-outs, and they go on after it.
 
 A node whose own port has failed (`bad_ports.py`) takes the place of all suspects.
 
@@ -70,6 +71,11 @@ def note_reports(job: JobState, blame: RootCause) -> None:
     streak = job.budget.infrastructure
     evidence = streak.latest
     reports = _reports_by_node(job, blame)
+    evidence.is_hidden_by_outage = _is_hidden_by_outage(evidence, reports)
+    if evidence.is_hidden_by_outage:
+        if streak.sitting_out is not None:
+            job.retries.avoided_nodes.discard(streak.sitting_out)  # it may only have noticed the outage first
+        return
     _end_sit_out(job)
     _note_stand_ins(job, evidence, reports)
     _count_mentions(job, evidence, reports)
@@ -94,13 +100,21 @@ def _reports_by_node(job: JobState, blame: RootCause) -> dict[str, FaultReport]:
     return by_node
 
 
+def _is_hidden_by_outage(evidence: Evidence, reports: dict[str, FaultReport]) -> bool:
+    """Whether the sit-outs of a few suspects have begun, and this round has failed on too many nodes to test one."""
+    has_begun = any(suspect.has_sat_out for suspect in evidence.suspects.values())
+    return has_begun and not evidence.is_widespread and len(reports) > PATH_REPORTERS_LIMIT
+
+
 def _end_sit_out(job: JobState) -> None:
-    """Let the suspect have ranks again, because the round has failed without it."""
+    """Let the suspect have ranks again, because the round has failed."""
     streak = job.budget.infrastructure
     if streak.sitting_out is None:
         return
     job.retries.benched = [node for node in job.retries.benched if node != streak.sitting_out]
-    job.retries.avoided_nodes.discard(streak.sitting_out)
+    # The suspect may have had ranks again, in the place of a node that was lost or excluded. That does not clear it.
+    if streak.sitting_out not in job.round.ranks_on:
+        job.retries.avoided_nodes.discard(streak.sitting_out)
     streak.sitting_out = None
 
 
@@ -148,6 +162,8 @@ def _has_outlived_exclusion(job: JobState, cause: Fault) -> bool:
 
 def _suspects(job: JobState, evidence: Evidence) -> list[str]:
     """Return the nodes that may cause the failure, the most likely first."""
+    if evidence.is_hidden_by_outage:
+        return []
     known = evidence.suspects
     nodes = sorted(known, key=lambda node: (not job.was_in_doubt(node), -known[node].mentions))
     if not evidence.is_widespread:

@@ -210,6 +210,28 @@ def test_a_path_that_stays_bad_after_an_outage_is_avoided():
     assert (core.ending[0], excluded(core)) == (ExitCode.REQUEUE, {"n2", "n3"})
 
 
+@pytest.mark.parametrize("ends", [["sender itself"], ["sender", "itself"], ["itself"]])
+@pytest.mark.parametrize("rounds", [1, 4])
+def test_the_search_for_a_bad_path_goes_on_after_an_outage(ends, rounds):
+    core = Cluster()
+    path = bad_path(core, "n3", ends)
+    core.fail_while(lambda: dict.fromkeys(core.world, NETWORK) if 3 <= core.index < 3 + rounds else path())
+    assert (core.phase, "n3" in core.world) == (JobPhase.RUNNING, False)
+
+
+def test_an_outage_that_one_node_has_noticed_first_is_waited_for_and_costs_no_node():
+    core = Cluster()
+    core.fail_while(lambda: {"n3": NETWORK} if core.index < 3 else dict.fromkeys(core.world, NETWORK))
+    assert (core.ending[0], excluded(core)) == (ExitCode.REQUEUE, set())
+    assert core.now > OUTAGE_WINDOW_S
+
+
+def test_a_suspect_that_fails_again_in_the_place_of_an_excluded_node_is_still_avoided():
+    core = Cluster(num_in_job_restarts=6)
+    core.fail_while(lambda: on_node(core, "n3", NETWORK)() or on_node(core, "n5", NO_MOUNT)())
+    assert (core.ending[0], excluded(core)) == (ExitCode.REQUEUE, {"n3", "n5"})
+
+
 def test_two_nodes_with_errors_of_their_own_are_both_avoided():
     core = Cluster()
     core.fail_while(lambda: {agent: STALE for agent in ("n2", "n5") if agent in core.world})
