@@ -134,6 +134,8 @@ def _escalate_for_infrastructure(job: JobState, blame: RootCause) -> bool:
 
 def _is_time_to_end(job: JobState, cause: Fault, repetition: _Repetition) -> bool:
     """Whether to leave the remaining restarts unused, although neither another node nor waiting is left to try."""
+    if not repetition.is_persistent:
+        return False  # an exclusion has restarted the count, and the wait is yet to come
     if job.budget.infrastructure.latest.rounds < SAME_FAILURE_LIMIT:
         return False  # the earlier failures were those of another component
     if not job.may_requeue and not _is_loop(job, cause):

@@ -367,6 +367,14 @@ def test_an_outage_in_which_only_the_first_node_reports_excludes_none(spares):
     assert core.now > OUTAGE_WINDOW_S
 
 
+def test_an_outage_is_still_waited_for_after_the_exclusion_of_a_node_with_another_defect():
+    core = Cluster()
+    fabric = outage(core, NETWORK, OUTAGE_WINDOW_S - 1)
+    core.fail_round(fabric())
+    core.fail_while(lambda: on_node(core, "n3", FABRIC_MANAGER)() or fabric())
+    assert (core.phase, excluded(core)) == (JobPhase.RUNNING, {"n3"})
+
+
 def test_an_outage_of_a_few_nodes_own_set_up_is_outlasted():
     core = Cluster()
     core.fail_while(lambda: dict.fromkeys(core.world[:3], MULTICAST) if core.now < OUTAGE_WINDOW_S else {})
