@@ -17,7 +17,8 @@ def end_for_infrastructure(job: JobState, blame: RootCause) -> bool:
     """End the job after failures that point away from the program. Another allocation or a later start may work."""
     streak = job.budget.infrastructure
     cause = blame.cause.fault
-    if not _avoid_bad_ports(job):
+    has_bad_ports = _avoid_bad_ports(job)
+    if not has_bad_ports and not infrastructure.may_be_outage_of_files(job, blame):
         sit_outs.avoid_suspects(job)
     failures = f"{counted(streak.count, 'failure')} in a row within {lasting(infrastructure.lasted_s(job))}"
     reason = f"{failures} point to {streak.component.value}{_describe_progress(job)}"

@@ -130,6 +130,12 @@ def should_wait(job: JobState, blame: RootCause) -> bool:
     return sit_outs.is_seen_only_by_rank_0(job, blame)
 
 
+def may_be_outage_of_files(job: JobState, blame: RootCause) -> bool:
+    """Whether only rank 0 has a file's error, and neither the whole wait nor a requeue has been tried for it."""
+    is_untried = not job.is_retry and lasted_s(job) < OUTAGE_WINDOW_S
+    return is_untried and sit_outs.is_seen_only_by_rank_0(job, blame)
+
+
 def delay_restart(job: JobState) -> None:
     """Give the upcoming restart its share of the time that is left."""
     streak = job.budget.infrastructure

@@ -387,6 +387,16 @@ def test_an_outage_that_only_rank_0_notices_is_outlasted():
     assert core.phase is JobPhase.RUNNING
 
 
+def test_the_node_of_rank_0_is_avoided_for_a_file_only_after_a_wait_or_a_requeue():
+    patient = Cluster(spares=0)
+    hasty = Cluster(spares=0, num_in_job_restarts=1)
+    for core in (patient, hasty):
+        core.fail_while(lambda: {"n0": STALE})
+    requeued = hasty.requeued(spares=0, num_in_job_restarts=1)
+    requeued.fail_while(lambda: {"n0": STALE})
+    assert [excluded(core) for core in (patient, hasty, requeued)] == [{"n0"}, set(), {"n0"}]
+
+
 def wait_in_one_collective(core, *, reporters, in_collective, is_stuck=None):
     """Let all ranks hang. The rank of `is_stuck` does not answer the interrupt."""
     core.now += 600
