@@ -431,8 +431,10 @@ class ImexOutage(Outage):
         super().__init__(chance)
         self._error = chance.choice((errors.NO_IMEX, errors.NO_IMEX_HANDLE))
         self._nodes: list[Node] = []
-        self._failing: list[Node] = []
-        """Those of them that had ranks in the last round that has failed."""
+        self._failing: set[Node] = set()
+        """Those of them that have had the error in `_attempt`. One of them may sit out its last round."""
+        self._attempt = 0
+        """The number of the last attempt in which a round has failed."""
 
     def begin(self, life: Life, node: Node) -> None:
         super().begin(life, node)
@@ -446,7 +448,10 @@ class ImexOutage(Outage):
         ranks = round.ranks_on(*self._nodes)
         if not ranks or round.stage not in (Stage.CONNECT, Stage.STEP):
             return None
-        self._failing = [node for node in round.nodes if node in self._nodes]
+        if round.attempt.number != self._attempt:
+            self._attempt = round.attempt.number
+            self._failing.clear()
+        self._failing.update(node for node in round.nodes if node in self._nodes)
         error = self._error if round.stage is Stage.CONNECT else errors.NO_IMEX_HANDLE
         return Failure(raised=dict.fromkeys(ranks, error))
 
