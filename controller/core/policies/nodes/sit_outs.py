@@ -156,8 +156,15 @@ def _has_outlived_exclusion(job: JobState, cause: Fault) -> bool:
     streak = job.budget.infrastructure
     if streak.component is not Component.NETWORK:
         return suspect_nodes.is_refuted(job, cause)
-    # A requeue shifts the ranks. A path that shows only one end has then moved on to another healthy sender.
-    return len(streak.latest.suspects) == 1 and suspect_nodes.has_open_exclusion(job, symptom_of(cause))
+    return _is_second_sender(job, streak.latest, cause)
+
+
+def _is_second_sender(job: JobState, evidence: Evidence, cause: Fault) -> bool:
+    """Whether one node alone reports a failure of the network for which a node has been excluded before.
+
+    A requeue shifts the ranks. A path that shows only one end has then moved on to another healthy sender.
+    """
+    return len(evidence.suspects) == 1 and suspect_nodes.has_open_exclusion(job, symptom_of(cause))
 
 
 def _suspects(job: JobState, evidence: Evidence) -> list[str]:
@@ -255,7 +262,7 @@ def avoid_suspects(job: JobState) -> None:
     """Record the suspects that the next attempt should avoid, because this one is about to end."""
     avoided: dict[str, Component] = {}
     for component, evidence in job.budget.infrastructure.evidence.items():
-        for node in _to_avoid(job, evidence):
+        for node in _to_avoid(job, component, evidence):
             avoided.setdefault(node, component)
     for node, component in list(avoided.items())[:AVOIDED_LIMIT]:
         evidence = job.budget.infrastructure.evidence[component]
@@ -264,7 +271,11 @@ def avoid_suspects(job: JobState) -> None:
         suspect_nodes.avoid_node(job, node, f"the failures of {component.value} involve node {node}")
 
 
-def _to_avoid(job: JobState, evidence: Evidence) -> list[str]:
+def _to_avoid(job: JobState, component: Component, evidence: Evidence) -> list[str]:
+    if evidence.last_fault is None:
+        return []
+    if component is Component.NETWORK and _is_second_sender(job, evidence, evidence.last_fault):
+        return []
     if evidence.has_followed_ranks:
         # A node is still in every round of this failure if its sit-out has failed for another reason.
         suspects = evidence.suspects.items()

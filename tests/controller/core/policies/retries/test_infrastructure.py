@@ -267,6 +267,15 @@ def test_a_failure_that_outlives_a_requeue_is_waited_for_and_costs_no_second_sen
     assert core.now > OUTAGE_WINDOW_S
 
 
+def test_a_spare_with_a_defect_of_another_kind_costs_no_second_sender_either():
+    first = Cluster(spares=0)
+    first.fail_while(lambda: {"n2": NETWORK})
+    core = first.requeued()
+    core.fail_while(lambda: on_node(core, "n8", FABRIC_MANAGER)() or {"n1": NETWORK})
+    assert core.ending[0] == ExitCode.REQUEUE
+    assert excluded(core) <= {"n8"}
+
+
 @pytest.mark.parametrize("own_fault", [OOM, FABRIC_MANAGER, STALE])
 def test_a_spare_with_a_defect_of_another_kind_does_not_clear_the_suspects(own_fault):
     core = Cluster()
