@@ -23,10 +23,20 @@ from .oracle import Rule
 
 pytestmark = pytest.mark.slow
 
-SEEDS = (0, 1, 2, 117, 228, 7000081)
-"""In 117 and 228, the hot spare that replaces a suspect has a defect of its own. In 7000081, a hang names a node
-that is silent together with others.
-"""
+SEEDS = (
+    0,
+    1,
+    2,
+    117,  # the hot spare that replaces a suspect has a defect of its own
+    228,  # the same
+    7000045,  # a suspect that sits out gets the ranks of an excluded node
+    7000054,  # an attempt has only two of the nodes without IMEX
+    7000081,  # a hang names a node that is silent together with others
+    8000012,  # a node lacks a mount from the beginning of an attempt
+    8000072,  # the time limit falls into an outage that only rank 0 notices
+    8000197,  # a node is excluded for another defect during an outage
+    8000359,  # a bad path shows only its sender, and the spare has another defect
+)
 SEARCHED_SEEDS = 10
 READ_ONLY = "a node cannot write checkpoints"
 CASES = list(product(INCIDENTS, (True, False)))
