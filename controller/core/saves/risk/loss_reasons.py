@@ -148,7 +148,8 @@ def _stale_checkpoint(job: JobState, setback: Setback, work: WorkAtRisk) -> Expl
     if setback.finished_step - setback.kept_step <= work.steps + VOTE_BOUNDARIES * protection.stride:
         return _LATE
     # While a write occupies one staging buffer, each standby checkpoint overwrites the previous one.
-    if any(save not in job.round.standbys.ranks for save, _ in job.saves.carried):
+    staged_at_fault = (*job.saves.carried, *job.round.transfers.written)
+    if any(save not in job.round.standbys.ranks for save, _ in staged_at_fault):
         return _LATE
     # An ordinary checkpoint takes the place of a standby checkpoint as soon as it is staged.
     for tally in job.saves.tallies.values():

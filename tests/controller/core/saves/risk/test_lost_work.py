@@ -6,7 +6,7 @@ import pytest
 from perdure.controller.core.saves.risk import loss_reasons, lost_work
 from perdure.controller.core.state.commands import Log
 from perdure.controller.core.state.events import SetbackFound
-from perdure.protocol.checkpoints import SaveEvent, ShardFailure, Tier
+from perdure.protocol.checkpoints import SaveEvent, ShardFailure, StagedShard, Tier
 from perdure.protocol.control.script_requests import FrameworkCheckpoint
 from perdure.protocol.lost_work import Setback
 from perdure.protocol.reports.risk import Gap, Protection, ReplicaReach, RiskReport
@@ -83,6 +83,17 @@ def test_the_unwritten_shards_of_a_killed_rank_explain_the_loss_of_two_intervals
     core.respawn("n1/0")
     core.settle()
     assert losses(core) == expected
+
+
+def test_a_write_that_ends_soon_after_the_fault_explains_a_late_standby_checkpoint():
+    core = training()
+    core.fault("n1/0", step=310)
+    for rank in range(core.state.round.size):
+        shard = core.save_report(core.save(300), SaveEvent.PROGRESS, Tier.DURABLE, rank, staged=StagedShard("writer"))
+        core.report_saves(f"n{rank}", shard)
+    core.published(300)
+    core.settle()
+    assert losses(core) == [(10, 3, "late_checkpoint")]
 
 
 def test_a_failed_check_makes_the_state_suspect():
