@@ -247,10 +247,10 @@ def _add_shard(job: JobState, record: CheckpointRecord, report: SaveReport, *, f
 
 def _note_rank_report(job: JobState, record: CheckpointRecord, report: SaveReport) -> None:
     """Record that a rank of the current round has reported on its own shard."""
+    outcomes.of(job, record.save).is_attempted = True
     # A dead rank's shard of a standby checkpoint is written even if the other ranks have no need for theirs.
     if record.kind is CheckpointKind.STANDBY:
         return
-    outcomes.of(job, record.save).is_attempted = True
     if not report.is_precaution:  # the summary does not miss one that was left out
         job.saves.tallies[report.tier].note(record.function, record.step, tried=True)
     elif not record.is_last:

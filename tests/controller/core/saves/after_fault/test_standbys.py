@@ -8,6 +8,7 @@ from perdure.controller.core.saves.tracking import outcomes
 from perdure.controller.core.state.commands import Log
 from perdure.controller.core.state.phase import JobPhase
 from perdure.protocol.checkpoints import SaveEvent, ShardFailure, StagedShard
+from perdure.protocol.exit_codes import ExitCode
 from perdure.protocol.faults import FaultKind
 from perdure.protocol.messages.controller_agent import Phase
 from perdure.protocol.reports.node_health import HealthFinding, Problem
@@ -41,6 +42,17 @@ def begin(job, step, ranks=(0, 1)):
 def write(job, step, ranks=(0, 1)):
     begin(job, step, ranks)
     report(job, step, SaveEvent.WRITTEN, ranks)
+
+
+def test_an_unfinished_standby_shows_that_a_later_stop_needs_a_checkpoint():
+    job = SavingHarness((1, 1), replace(RANK, save="/save", save_interval=100)).open()
+    job.fault("n1/0", step=8)
+    write(job, 6, ranks=[0])
+    job.settle()
+    job.stop(0, "perdure stop")
+    job.fault("n1/0", step=2)
+    job.settle()
+    assert job.ending[0] == ExitCode.NOT_STORED
 
 
 def test_a_standby_outlives_a_failed_gpu_and_is_retained_like_a_rescue():
