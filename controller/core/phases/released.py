@@ -64,7 +64,7 @@ def _was_cut_off(job: JobState, record: SlotRecord) -> bool:
 
 def _awaits_last_checkpoints(job: JobState) -> bool:
     """Whether the last checkpoints are still being committed or replicated, within `save_timeout`."""
-    if not (orders.is_committing(job) or shard_replication.are_awaited(job) or directory_move.is_writing(job)):
+    if not (orders.committers(job) or shard_replication.are_awaited(job) or directory_move.is_writing(job)):
         return False
     limit = job.settings.save_timeout
     if not job.has_waited(Timer.COMMIT, limit):

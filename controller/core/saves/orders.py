@@ -83,8 +83,8 @@ def committers(job: JobState) -> list[AgentRecord]:
 
 
 def is_committing(job: JobState) -> bool:
-    """Whether a connected agent has a pending checkpoint commit."""
-    return any(agent.attached for agent in committers(job))
+    """Whether an agent has a pending checkpoint commit, and is connected or is awaited after a failover."""
+    return any(agent.attached or job.awaits_reconnection for agent in committers(job))
 
 
 def prune_durable(job: JobState, save: SaveId, wanted: AgentRecord | None = None) -> None:

@@ -15,7 +15,8 @@ newer rescue counts only once the ranks have passed their health checks. Checkpo
 those in a directory that the job has left (`policies/requests/directory_move.py`), always stay. So does one that an
 array element has inherited from a killed sibling (`inherited.py`), and the last one before a GPU's memory error
 (`phases/preventive_moves.py`). An earlier job's extra checkpoint is retained like a regular one, but it displaces only
-its like (`extras.py`).
+its like (`extras.py`). The final copy and its original stay, because it has the highest step even if it is not the
+newest, and the job makes no second one.
 
 While the loss is not finite, the last good checkpoint stays too, whatever its kind (`divergence.py`). On the local
 tier, it takes the place of the second newest. With `most_recent_k = 1`, the previous durable checkpoint may yet turn
@@ -317,7 +318,9 @@ def is_recent_history(job: JobState, record: CheckpointRecord) -> bool:
 
 
 def _may_be_in_use(job: JobState, record: CheckpointRecord) -> bool:
-    """Whether a rank may still be reading the checkpoint, a rollback names it, or its quarantine may be lifted."""
+    """Whether a rank, a rollback or the final copy may need the checkpoint, or its quarantine may be lifted."""
+    if record is job.final_copy.record:
+        return True
     if any(pending.request.step == record.step and not pending.is_applied for pending in job.operator.pending):
         return True
     if may_leave_quarantine(job, record):

@@ -144,6 +144,46 @@ def test_the_copy_outlasts_a_failover():
     assert finish(job).safe_step == 18
 
 
+def test_late_local_checkpoints_do_not_displace_the_original_of_the_copy():
+    job = trained()
+    job.stop()
+    job.fault("n0/0")
+    job.written(19, LOCAL)
+    job.written(20, LOCAL)
+    assert (copies(job, "n0"), job.pruned("n0", LOCAL)) == ([(18, 0)], [])
+
+
+def test_the_copy_stays_although_a_later_round_has_committed_a_lower_step():
+    job = SavingHarness((1, 1), BOTH).open()
+    job.published(10)
+    job.written(18, LOCAL)
+    job.silent("n1")
+    job.settle()
+    job.published(13)
+    job.attach("n1")
+    job.report_saves("n1", job.save_report(job.save(18, 0), SaveEvent.WRITTEN, LOCAL, 1, "host1", world_size=2))
+    job.stop()
+    job.fault("n0/0")
+    copy_and_commit(job, "n0", "n1")
+    assert 18 not in job.pruned("n0", DURABLE)
+    assert finish(job).safe_step == 18
+
+
+@pytest.mark.parametrize("is_failover", [True, False])
+def test_the_last_commit_is_awaited_while_its_agent_reconnects(is_failover):
+    job = trained()
+    job.returns(*job.seats)
+    save = job.written(20, DURABLE)
+    leave(job)
+    if is_failover:
+        job.do(Opened("job", 1, 2, 2, job.settings))
+    else:
+        job.link_lost("n0")
+    job.attach("n0")
+    job.report_saves("n0", job.save_report(save, SaveEvent.COMMITTED, DURABLE))
+    assert job.ending == (0, "completed")
+
+
 def test_a_late_report_of_a_writer_does_not_complete_the_copy():
     job = fail(trained())
     job.written(18, DURABLE)
