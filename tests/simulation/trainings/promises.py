@@ -12,6 +12,9 @@ from .rules import Rule, require
 if TYPE_CHECKING:
     from .attempt import Attempt
 
+UNCONFIRMED_S = 0.6
+"""The controller takes a disconnected node for lost within this time."""
+
 
 def check_loss(attempt: Attempt, line: Log) -> None:
     reason = LossReason(line.fields["reason"])
@@ -48,6 +51,8 @@ def _has_cause(attempt: Attempt, reason: LossReason) -> bool:
         case LossReason.ABRUPT_END:
             return bool(attempt.stop_codes) or attempt.unsteady_at >= 0
         case LossReason.MISSING_CHECKPOINT:
-            return attempt.training.directory is None or attempt.had_storage_fault
+            # A job passes on its expected step when it begins to end, and may learn only later that a node is lost.
+            was_lost_at_end = attempt.unsteady_at >= attempt.ending_at - UNCONFIRMED_S
+            return attempt.training.directory is None or attempt.had_storage_fault or was_lost_at_end
         case LossReason.UNEXPLAINED:
             return False

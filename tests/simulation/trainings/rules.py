@@ -15,6 +15,7 @@ from perdure.protocol.exit_codes import ExitCode
 
 from .disks import Checkpoint, Directory
 from .trainer import TrueRound
+from .training import Training
 
 if TYPE_CHECKING:
     from .attempt import Attempt
@@ -68,7 +69,8 @@ def check_trials(attempt: Attempt) -> None:
 
 def check_resume(attempt: Attempt, round: TrueRound) -> None:
     """Check the checkpoint from which a new round resumes."""
-    training, resume, best = attempt.training, round.resume, attempt.training.best()
+    training, resume = attempt.training, round.resume
+    best = training.best(without=_refused_standbys(attempt))
     require(resume is None or training.owns(resume), Rule.OWN_TRAINING, f"{training.name} resumes from {resume}")
     require(resume is None or not resume.is_trial, Rule.ROLLBACK, f"resumes from the lower step of {resume}")
     if attempt.rounds:
@@ -84,6 +86,13 @@ def check_resume(attempt: Attempt, round: TrueRound) -> None:
         return  # a shard may be on a node that the job has lost
     require(attempt.rounds, Rule.OWN_TRAINING if wanted is None else Rule.ROLLBACK, text)
     require(_failures_after_restoring(attempt, best.step), Rule.EVIDENCE, text)
+
+
+def _refused_standbys(attempt: Attempt) -> list[Checkpoint]:
+    """Return the standby checkpoints that may be awaiting their deletion, because a failure has recurred."""
+    if sum(bool(round.faults) for round in attempt.rounds) < 2:
+        return []
+    return [each for each in attempt.training.stored() if _is_doubtful_standby(attempt, each)]
 
 
 def _check_lost_steps(attempt: Attempt, before: TrueRound, round: TrueRound) -> None:
@@ -124,10 +133,22 @@ def _can_be_rescued(attempt: Attempt, round: TrueRound) -> bool:
     training = attempt.training
     if not all(each.is_intact for each in training.disks.checkpoints.values() if each.step == round.step):
         return False
+    if attempt.carries_writes and _has_staged_for_broken_tier(attempt, round):
+        return False
     tiers = [[training.directory]] if training.directory else []
     if attempt.settings.non_persistent_local_ckpt_dir:
         tiers.append([training.disks.local[rank.agent.node] for rank in round.survivors])
     return any(all(not each.is_failing and each.capacity is None for each in tier) for tier in tiers)
+
+
+def _has_staged_for_broken_tier(attempt: Attempt, round: TrueRound) -> bool:
+    """Whether a dead rank may have staged its shard for a local tier that fails after the survivors have left."""
+    disks = attempt.training.disks
+    of_step = (each for each in disks.checkpoints.values() if (each.save.round, each.step) == (round.index, round.step))
+    if not any(not each.is_rescue for each in of_step):
+        return False
+    nodes = round.nodes - {rank.agent.node for rank in round.survivors}
+    return any(disks.local[node].is_failing or disks.local[node].capacity is not None for node in nodes)
 
 
 def check_answer(attempt: Attempt, request: OperatorRequest, answer: Answer) -> None:
@@ -157,7 +178,10 @@ def check_quarantine(attempt: Attempt, step: int) -> None:
     require(len(failures) > 1, Rule.EVIDENCE, f"step {step} is quarantined without a retry")
     is_renewed = not all(each.reuses_processes for each in failures)
     require(is_renewed, Rule.EVIDENCE, f"step {step} is quarantined before new processes have tried it")
-    faults = failures[-1].faults
+    # The controller cannot distinguish the last failure from another with the same error in new processes.
+    errors = {fault.error for fault in failures[-1].faults}
+    renewed_faults = (fault for each in failures if not each.reuses_processes for fault in each.faults)
+    faults = failures[-1].faults | {fault for fault in renewed_faults if fault.error in errors}
     if attempt.idle_rounds < attempt.settings.num_in_job_restarts // 2:  # the last restarts are not spent on retries
         is_cured = all(each.needs_reuse or (each.error and not each.is_repeatable) for each in faults)
         require(not is_cured, Rule.EVIDENCE, f"step {step} is blamed for {faults}")
@@ -174,11 +198,15 @@ def check_deletion(attempt: Attempt, directory: Directory, checkpoint: Checkpoin
         is_needed = training.directory is None or checkpoint.save in directory.committed.values()
         require(not (is_awaited and is_needed), Rule.ROLLBACK, f"{checkpoint} is deleted before it is restored")
     if directory is training.directory and checkpoint is training.best():
-        has_later = any(each.step > checkpoint.step and each.branch == training.branch for each in training.stored())
+        bases = [round.resume for round in attempt.rounds if round.branch == training.branch]  # also of a rollback
+        current = (each for each in training.stored() if each.branch == training.branch or each in bases)
+        has_later = any(each.step > checkpoint.step for each in current)
         require(has_later, Rule.EVIDENCE, f"the best checkpoint is deleted: {checkpoint}")
     is_adopted = checkpoint.is_old_format and training.owns(checkpoint)
     if directory is training.directory or checkpoint.training == training.name or is_adopted:
         return
+    if checkpoint.is_old_format and any(_has_superseded(each, checkpoint) for each in attempt.others):
+        return  # without an identity, a copy of `save` adopts the original's local checkpoints
     owner = next(each for each in attempt.others if each.name == checkpoint.training)
     require(owner.has_ended, Rule.OWN_TRAINING, f"{checkpoint} is evicted, and its training has not ended")
     if checkpoint.branch == owner.branch and checkpoint.is_intact and owner.disks.is_complete_locally(checkpoint.save):
@@ -186,14 +214,25 @@ def check_deletion(attempt: Attempt, directory: Directory, checkpoint: Checkpoin
         require(has_copy, Rule.OWN_TRAINING, f"{checkpoint} is evicted, and is the only copy")
 
 
+def _has_superseded(training: Training, checkpoint: Checkpoint) -> bool:
+    """Whether `training` has inherited the checkpoint, and has ended with that step or a later one in `save`."""
+    if checkpoint.save not in training.inherited or not training.has_ended:
+        return False
+    return any(each.step >= checkpoint.step for each in training.stored())
+
+
 def _is_doubtful_standby(attempt: Attempt, checkpoint: Checkpoint) -> bool:
     """Whether the state may have caused the failure after which it was written, and it has replaced no checkpoint."""
     if not attempt.rounds or not attempt.training.owns(checkpoint):
         return False
-    last = attempt.rounds[-1]
-    is_standby = checkpoint.save.round == last.index and checkpoint.step in last.standbys
-    has_replaced = any(save.step == checkpoint.step for save in attempt.training.quarantined)
-    return is_standby and bool(last.faults) and not has_replaced
+    if checkpoint is attempt.rounds[-1].resume:
+        return False
+    failed = (round for round in attempt.rounds[-2:] if round.faults)  # its deletion may run in the next round
+    is_standby = any(checkpoint.save.round == round.index and checkpoint.step in round.standbys for round in failed)
+    directory = attempt.training.directory
+    replaced = attempt.training.quarantined.intersection(directory.replaced if directory else ())
+    has_replaced = any(save.step == checkpoint.step for save in replaced)
+    return is_standby and not has_replaced
 
 
 def _has_trained_on_from_fallback(attempt: Attempt, best: Checkpoint, end: Finished) -> bool:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from dataclasses import dataclass, field
 from enum import Enum
 from math import inf
@@ -98,9 +99,10 @@ class Training:
         )
         return [checkpoint for checkpoint in own if disks.is_complete_locally(checkpoint.save)]
 
-    def best(self) -> Checkpoint | None:
+    def best(self, *, without: Collection[Checkpoint] = ()) -> Checkpoint | None:
         """Return the highest intact checkpoint that was stored after the latest rollback."""
-        current = (each for each in self.stored() if each.branch == self.branch and each.is_intact)
+        stored = (each for each in self.stored() if each not in without)
+        current = (each for each in stored if each.branch == self.branch and each.is_intact)
         return max(
             (each for each in current if each.save not in self.left_behind), default=None, key=lambda each: each.save
         )
