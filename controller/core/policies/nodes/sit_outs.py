@@ -232,6 +232,7 @@ def _can_do_without(job: JobState, node: str) -> bool:
     settings = job.settings
     with_bad_ports = chain(*bad_ports.dead_groups(job), *bad_ports.flapped_groups(job))
     bad_nodes = {record.node for record in (*job.roster.doubted, *with_bad_ports)} | job.retries.avoided_nodes
+    bad_nodes.update(job.unwritable.suspects, job.unwritable.unfit_spares)
     absent = {node, *bad_nodes.difference(job.round.ranks_on)}
     expected = job.roster.expected(job.completed, settings.granularity, respawn=settings.respawn)
     slots = [record for record in expected if record.node not in absent]

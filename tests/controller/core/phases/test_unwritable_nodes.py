@@ -286,3 +286,13 @@ def test_without_a_spare_a_failed_last_save_delays_nothing():
     perdure_fails(core, 20, 1)
     core.returns(*core.seats)
     assert core.phase is JobPhase.RELEASED
+
+
+def test_a_node_that_cannot_write_is_no_spare_for_the_suspects_of_a_bad_path():
+    core = training()
+    break_node(core)
+    core.settle()
+    while core.phase is JobPhase.RUNNING:
+        core.fault("n2/0", error="DistBackendError", message="NET/IB: Got completion with error 12", peer_error=True)
+        core.settle()
+    assert (core.logged("sit_out"), bad_nodes(core.state, [])) == ([], ["host0", "host2"])
