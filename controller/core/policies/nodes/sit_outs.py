@@ -284,7 +284,10 @@ def _to_avoid(job: JobState, component: Component, evidence: Evidence) -> list[s
     nodes = _suspects(job, evidence) or _recent_suspects(job, evidence)
     # The training has continued once without such a node, so its neighbours need not be avoided.
     in_doubt = [node for node in nodes if job.was_in_doubt(node)]
-    return in_doubt or [node for node in nodes if evidence.suspects[node].rounds > 1]
+    recurring = [node for node in nodes if evidence.suspects[node].rounds > 1]
+    # A port that is down from the start is not reported as failed, because it may be unused.
+    degraded = [node for node in recurring if component is Component.NETWORK and node in job.ports.degraded]
+    return in_doubt or degraded or recurring
 
 
 def _recent_suspects(job: JobState, evidence: Evidence) -> list[str]:

@@ -13,7 +13,8 @@ from perdure.controller.core.state.retries import AttemptCarryover
 from perdure.controller.history.waits import waiting_for
 from perdure.protocol.exit_codes import ExitCode
 from perdure.protocol.faults import FaultKind
-from perdure.protocol.reports.node_health import HealthFinding, Problem
+from perdure.protocol.names import NO_ROUND
+from perdure.protocol.reports.node_health import ActivePort, HealthFinding, NodeHealth, Problem
 from perdure.protocol.reports.position import Operation, Position
 from perdure.protocol.settings import Settings
 
@@ -194,6 +195,21 @@ def test_without_a_spare_the_requeue_avoids_both_ends(ends):
     assert (core.ending[0], excluded(core)) == (ExitCode.REQUEUE, {"n2", "n3"})
     assert core.index <= 3
     assert f"step {STEP}" in core.ending[1]
+
+
+def test_the_requeue_avoids_only_the_end_that_has_joined_with_fewer_ports():
+    core = Cluster(spares=0)
+    ports = (ActivePort("mlx5_0:1", 400), ActivePort("mlx5_1:1", 400))
+    for agent in core.nodes:
+        core.do(NodeHealth(agent, NO_ROUND, ports=ports[:1] if agent == "n3" else ports))
+    while core.phase is JobPhase.RUNNING:
+        core.now += ROUND_S
+        for agent in ("n2", "n3"):
+            core.fault(f"{agent}/0", **NETWORK)
+        for agent in core.nodes:
+            core.checked(agent)
+        core.settle()
+    assert (core.ending[0], excluded(core)) == (ExitCode.REQUEUE, {"n3"})
 
 
 def test_the_requeue_avoids_at_most_two_suspects():
