@@ -105,7 +105,7 @@ def _may_suspect_slot(job: JobState, cause: Fault) -> bool:
 
 def _extend_streak(job: JobState, node: str | None, symptom: str) -> None:
     streak = job.budget.node_streak
-    is_identical = streak.count > 0 and _repeats_last_failure(job)
+    is_identical = streak.count > 0 and _repeats_last_failure(job) and not _has_defect(job, streak.node)
     if not is_identical and (node, symptom) != (streak.node, streak.symptom):
         job.budget.node_streak = NodeStreak(node, symptom, count=1)
         return
@@ -113,6 +113,11 @@ def _extend_streak(job: JobState, node: str | None, symptom: str) -> None:
     streak.symptom = symptom
     if node != streak.node:
         streak.node = None
+
+
+def _has_defect(job: JobState, node: str | None) -> bool:
+    """Whether a defect has been found on the node. It explains the node's failures, so these clear no other node."""
+    return node is not None and any(record.defect is not None for record in job.roster.slots_on(node))
 
 
 def _repeats_last_failure(job: JobState) -> bool:

@@ -313,6 +313,15 @@ def test_a_spare_that_has_failed_before_does_not_clear_a_suspect(fault):
     assert {"n5"} <= excluded(core) <= {"n2", "n5"}
 
 
+def test_a_node_with_a_proven_defect_does_not_clear_the_spare_that_hangs_in_its_place():
+    core = Cluster()
+    core.fault("n3/0", FaultKind.SOFT_HANG)
+    core.checked("n3", HealthFinding(Problem.BAD_NODE, "the site's check has failed"))
+    core.settle()
+    core.fail_while(on_node(core, "n8", {"kind": FaultKind.SOFT_HANG}))
+    assert (core.ending[0], excluded(core)) == (ExitCode.REQUEUE, {"n3", "n8"})
+
+
 def test_a_spare_with_a_dead_port_stands_in_for_no_suspect():
     core = Cluster()
     core.checked("n8", HealthFinding(Problem.LINK_DOWN, "the link of mlx5_0 port 1 is down", 0))
