@@ -515,19 +515,22 @@ class StalledFileSystem(Outage):
 
 
 class StalledClient(StalledFileSystem):
-    """The same on one node. The job may take that for a defect once a restart has failed there too."""
+    """The same on one node. The job may take that for a defect if another round has failed there too."""
 
     must_cost_no_restart = False
+    _earlier_strikes = 0
+    """The rounds that earlier incidents of the node have ended."""
 
     def begin(self, life: Life, node: Node) -> None:
         super().begin(life, node)
         self.node = node
+        self._earlier_strikes = sum(incident.strikes for incident in life.incidents if incident.node is node)
 
     def stalls(self, node: Node) -> bool:
         return node is self.node
 
     def is_defect_of(self, node: Node) -> bool:
-        return node is self.node and self.strikes > 1
+        return node is self.node and self._earlier_strikes + self.strikes > 1
 
 
 class EthernetOutage(Outage):

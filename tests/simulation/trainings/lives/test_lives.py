@@ -36,6 +36,9 @@ SEEDS = (
     8000072,  # the time limit falls into an outage that only rank 0 notices
     8000197,  # a node is excluded for another defect during an outage
     8000359,  # a bad path shows only its sender, and the spare has another defect
+    8100313,  # a node that cannot write is replaced by a spare whose port was down from the start
+    8100461,  # the file system stalls on a node that has failed before
+    8100492,  # a rank that cannot be killed is replaced by a spare that hangs
 )
 SEARCHED_SEEDS = 10
 READ_ONLY = "a node cannot write checkpoints"
