@@ -11,6 +11,7 @@ from ..policies.processes import process_replacement
 from ..policies.requests import chaos, operator_settings, script_requests
 from ..policies.retries import overwrite_guard
 from ..policies.stops import stop_cause, stopping
+from ..saves.after_fault import write_policy
 from ..saves.risk import standby_history
 from ..saves.tiers import shard_replication
 from ..saves.tracking import progress
@@ -156,6 +157,8 @@ def _restart_timers(job: JobState) -> None:
         running.arm_completion_timer(job)
     if job.phase in IN_THE_FUNCTION:
         _restart_waits_for_reports(job)
+    if job.phase is JobPhase.ABORTING and job.round.rescue.unsettled is not None:
+        job.arm(Timer.WRITE, write_policy.SETTLE_S)
     if job.phase is JobPhase.PLANNING:
         planning.await_ranks(job)
         if job.roster.has_any(is_being_renewed):

@@ -106,6 +106,7 @@ REGRESSIONS = {
     6_279_845: "a dead rank has staged its shard for a read-only tier",
     6_457_427: "a local checkpoint completes during the final copy of the previous one",
     6_464_151: "a node is lost just before a preemption, while its writes continue",
+    6_497_833: "a failover while a rescue waits for a deletion",
     6_672_318: "the base of a rollback is quarantined and released",
     8_056_546: "a copy of an earlier release's `save` adopts local checkpoints, which a third training evicts",
     8_198_938: "the write that has delayed the standby checkpoints ends before the failed round",

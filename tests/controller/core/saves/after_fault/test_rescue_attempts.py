@@ -4,6 +4,7 @@ from functools import partial
 
 import pytest
 
+from perdure.controller.core.state.events import Opened
 from perdure.protocol.checkpoints import SaveEvent, ShardFailure, StagedShard
 
 from ...harness_with_saves import DURABLE, LOCAL, SavingHarness
@@ -69,6 +70,20 @@ def test_a_checkpoint_that_is_being_deleted_is_written_again_afterwards_or_elsew
     else:
         job.wait()
         assert (order_of(job).tiers, order_of(job).starts_over) == ((DURABLE,), True)
+
+
+def test_the_wait_for_a_deletion_outlasts_a_failover():
+    job = start()
+    save = job.written(7, LOCAL, [0, 2])
+    fail(job, 7, ShardFailure.NOT_STAGED)
+    job.fault("n1/0")
+    offer(job, step=7, saving=True, writing=(LOCAL,))
+    job.do(Opened("job", 1, 2, 3, job.settings))
+    job.attach()
+    assert order_of(job) is None
+    for number in (0, 2):
+        job.report_saves(f"n{number}", job.save_report(save, SaveEvent.PRUNED, LOCAL, node=f"host{number}"))
+    assert order_of(job).tiers == (LOCAL,)
 
 
 @pytest.mark.parametrize("news", [SaveEvent.PROGRESS, SaveEvent.FAILED, None])
