@@ -9,6 +9,8 @@ from perdure.controller.core.state.commands import Answer, Command, Finished, Lo
 from perdure.controller.core.state.roster import SlotStatus
 from perdure.protocol.checkpoints import SaveId, Tier
 from perdure.protocol.control.operator_request import Action
+from perdure.protocol.exit_codes import ExitCode
+from perdure.protocol.host.signals import REPEAT_WINDOW_S
 from perdure.protocol.messages.agent_rank import Enter
 from perdure.protocol.names import Slot
 
@@ -61,6 +63,9 @@ class Attempt(World):
         """The situations that have occurred; see `incidents.SITUATIONS`."""
         self.stop_codes: set[int] = set()
         """The exit codes that stop requests have asked for."""
+        self._first_stop_at = inf
+        self.is_stop_repeated = False
+        """Whether the operator has asked again, which ends the job at once."""
         training.attempts.append(self)
         self.disturbances = 0
         self.lost_at = -inf
@@ -70,7 +75,7 @@ class Attempt(World):
         """When a node was last lost or drained, or a tier was last broken or repaired."""
         self.ending_at = inf
         self.last_nodes: set[str] = set()
-        """The nodes that were in the job at `ending_at`, when the job began to end."""
+        """The nodes whose checkpoints the job knew at `ending_at`, when the job began to end."""
         self.operator = Operator(self)
         self.is_rollback_confirmed = True
         """Whether the operator's latest rollback, if any, has reported success."""
@@ -88,6 +93,14 @@ class Attempt(World):
 
     def covers(self, situation: str) -> None:
         self.covered.add(situation)
+
+    def note_stop(self, code: int) -> None:
+        """Note a request to stop. One that only turns a requeue into an end is no repeat."""
+        is_override = self.stop_codes == {ExitCode.REQUEUE} and code != ExitCode.REQUEUE
+        if self.clock.now >= self._first_stop_at + REPEAT_WINDOW_S and not is_override:
+            self.is_stop_repeated = True
+        self._first_stop_at = min(self._first_stop_at, self.clock.now)
+        self.stop_codes.add(code)
 
     def disturb(self) -> None:
         """Note that a process or a node is lost now."""
@@ -130,7 +143,7 @@ class Attempt(World):
                 self._undo_rollback()
             elif isinstance(command, Log) and command.event == "ending" and self.ending_at == inf:
                 self.ending_at = self.clock.now
-                self.last_nodes = {agent.node for agent in self.agents if agent.alive and agent.welcomed}
+                self.last_nodes = {agent.node for agent in self.agents if self._has_sent_inventory(agent)}
             elif isinstance(command, Log) and command.event == "lost_work":
                 promises.check_loss(self, command)
             elif isinstance(command, Log) and command.event == "switched_off":
@@ -143,6 +156,9 @@ class Attempt(World):
                 rules.check_end(self, command)
         if self.exit_delay_s > World.exit_delay_s and self.controller.job.state.roster.census.of[SlotStatus.DYING]:
             self.covers("late exit signal")
+
+    def _has_sent_inventory(self, agent: SimAgent) -> bool:
+        return agent.alive and agent.welcomed and self._daemons[agent].scanned_at < self.clock.now - rules.NOTICED_S
 
     def _roll_back(self, line: Log) -> None:
         self.covers("rollback")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from functools import partial
+from math import inf
 from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
@@ -45,6 +46,8 @@ class Daemon:
         self._wanted: list[AnOrder] = []
         self._taken: set[AnOrder] = set()
         self._free_at: dict[type, float] = {}
+        self.scanned_at = inf
+        """When the daemon first sent its inventory."""
 
     # ---- the inventory ------------------------------------------------------------------------------------------
 
@@ -55,6 +58,7 @@ class Daemon:
     def _scan(self) -> None:
         if not self._agent.alive:
             return
+        self.scanned_at = min(self.scanned_at, self._clock.now)
         reports = list(self._scan_durable(self._durable)) if self._durable else []
         for save, ranks in self._local.shards.items() if self._local else ():
             unconfirmed = training.training_id_of(save.attempt_id) not in self._local.confirmed

@@ -139,7 +139,7 @@ def repair(directory: Directory) -> None:
 def _ask(attempt: Attempt, action: Action, target: str = "", code: int = 0) -> None:
     if attempt.controller.up and attempt.controller.finished is None:
         if action is Action.STOP:
-            attempt.stop_codes.add(code)
+            attempt.note_stop(code)
         request = OperatorRequest(str(attempt.clock.steps), action, "ada", target, code)
         attempt.controller.decide(OperatorAsked(request))
 

@@ -45,7 +45,7 @@ def _has_cause(attempt: Attempt, reason: LossReason) -> bool:
         case LossReason.SECOND_FAULT:
             return attempt.disturbances > 1 or has_script_fault
         case LossReason.LATE_CHECKPOINT:
-            return attempt.slow_write_s is not None
+            return attempt.slow_write_s is not None or _has_inherited_failed_saves(attempt)
         case LossReason.TOO_COSTLY:
             return attempt.slow_write_s is not None or "death in a hand-over" in attempt.covered
         case LossReason.ABRUPT_END:
@@ -56,3 +56,12 @@ def _has_cause(attempt: Attempt, reason: LossReason) -> bool:
             return attempt.training.directory is None or attempt.had_storage_fault or was_lost_at_end
         case LossReason.UNEXPLAINED:
             return False
+
+
+def _has_inherited_failed_saves(attempt: Attempt) -> bool:
+    """Whether `attempt` has lost a node after resuming from a step that an earlier attempt could not store."""
+    attempts = attempt.training.attempts
+    if attempt.unsteady_at < 0 or not any(each.had_storage_fault for each in attempts[: attempts.index(attempt)]):
+        return False
+    stored_step = max((checkpoint.step for checkpoint in attempt.training.stored()), default=0)
+    return any(round.resume is not None and round.resume.step > stored_step for round in attempt.rounds[:1])

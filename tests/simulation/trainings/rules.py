@@ -263,6 +263,8 @@ def _check_local_tier(attempt: Attempt, code: int, text: str) -> None:
     directory = training.directory
     if directory is None or attempt.had_storage_fault or ExitCode.CONTROLLER_LOST <= code <= ExitCode.STATE_MISMATCH:
         return
+    if attempt.is_stop_repeated:
+        return
     if attempt.unsteady_at >= attempt.ending_at - NOTICED_S:
         return  # the copy is tried once, and a node may have failed during it
     nodes = attempt.last_nodes
