@@ -12,6 +12,8 @@ from .rules import Rule, require
 if TYPE_CHECKING:
     from .attempt import Attempt
 
+COSTLY_WRITE_S = 1.0
+"""A write of this duration takes as long as a whole `save_interval`."""
 UNCONFIRMED_S = 0.6
 """The controller takes a disconnected node for lost within this time."""
 
@@ -47,7 +49,8 @@ def _has_cause(attempt: Attempt, reason: LossReason) -> bool:
         case LossReason.LATE_CHECKPOINT:
             return attempt.slow_write_s is not None or _has_inherited_failed_saves(attempt)
         case LossReason.TOO_COSTLY:
-            return attempt.slow_write_s is not None or "death in a hand-over" in attempt.covered
+            is_slow = attempt.slow_write_s is not None or attempt.write_s >= COSTLY_WRITE_S
+            return is_slow or "death in a hand-over" in attempt.covered
         case LossReason.ABRUPT_END:
             return bool(attempt.stop_codes) or attempt.unsteady_at >= 0
         case LossReason.MISSING_CHECKPOINT:

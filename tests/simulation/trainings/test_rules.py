@@ -103,6 +103,7 @@ REGRESSIONS = {
     8_000_135: "a rank is killed after the training, while its writer copies the last checkpoint",
     8_000_345: "a stop between two rounds, with the newest step on the local tier",
     8_222_572: "a death and a stop, before the ranks have reported the cost of their first standby checkpoint",
+    6_063_337: "a job gives up the wait for a write that would save one step",
     6_279_845: "a dead rank has staged its shard for a read-only tier",
     6_457_427: "a local checkpoint completes during the final copy of the previous one",
     6_464_151: "a node is lost just before a preemption, while its writes continue",
