@@ -571,6 +571,7 @@ class JobState(msgspec.Struct):
         operator = self.operator
         request = pending.request
         operator.pending.remove(pending)
+        self.disarm(Timer.OPERATOR)  # `operator_requests.advance` sets it again, but runs only while a request is left
         if operator.search is not None and operator.search[0] == pending.scan:
             operator.search = None
             self.touch_all()

@@ -108,6 +108,7 @@ REGRESSIONS = {
     6_457_427: "a local checkpoint completes during the final copy of the previous one",
     6_464_151: "a node is lost just before a preemption, while its writes continue",
     6_497_833: "a failover while a rescue waits for a deletion",
+    6_548_252: "a failed round concludes the only request, whose timer must not stay",
     6_586_520: "a node is lost soon after a resume from a step that `save` has refused",
     6_672_318: "the base of a rollback is quarantined and released",
     8_056_546: "a copy of an earlier release's `save` adopts local checkpoints, which a third training evicts",
