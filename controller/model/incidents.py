@@ -80,7 +80,7 @@ def describe_incidents(setbacks: Sequence[IncidentCost], run_dir: str) -> tuple[
     own = [cause for cause in real if not cause.peer_error and not cause.of_job]
     keys = _keys_of_bugs(setbacks)
     of_bad_steps = _actions_for_asserts(setbacks, keys) | _actions_for_batches(setbacks)
-    excused = _script_errors(own) | _failures_of_any_node(setbacks) | set(of_bad_steps)
+    excused = _script_errors(own) | _failures_of_any_node(setbacks) | _shared_losses(setbacks) | set(of_bad_steps)
     by_node = Counter(cause.node for cause in own if cause not in excused)
     places = Counter(keys[cause] for cause in real if cause.place)
     attempts = {setback.attempt for setback in setbacks}
@@ -351,6 +351,18 @@ def _has_node_returned(setback: IncidentCost) -> bool:
     if cause is None or cause.kind not in (FaultKind.NODE_LOST, FaultKind.AGENT_LOST):
         return False
     return any(line.fields.get("node") == cause.node for line in setback.round.logged("node_back"))
+
+
+def _shared_losses(setbacks: Sequence[IncidentCost]) -> set[RankFailure]:
+    """Return the root causes that are the loss of one of several nodes that had gone silent together."""
+    causes: set[RankFailure] = set()
+    for setback in setbacks:
+        cause = _cause(setback)
+        if cause is None or cause.kind not in (FaultKind.NODE_LOST, FaultKind.AGENT_LOST):
+            continue
+        if setback.round.logged("silent_nodes") and len(setback.round.logged("node_lost")) > 1:
+            causes.add(cause)
+    return causes
 
 
 def _is_injected(setback: IncidentCost, cause: RankFailure) -> bool:
