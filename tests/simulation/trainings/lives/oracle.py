@@ -22,6 +22,9 @@ if TYPE_CHECKING:
 IDLE_S = 3600.0
 """More than the sum of all timeouts between a failure and the next round."""
 
+LIKE_BUGS = ("a node runs out of host memory", "a node lacks the mount of the code")
+"""On two nodes in a row, each of these looks like a fault of the program, and ends the job (docs/faults.md)."""
+
 
 class Rule(Enum):
     COMPLETES = "a training without a bug completes without a human"
@@ -51,12 +54,14 @@ class Oracle:
         """The round that it has ended."""
         self._struck: list[Incident] = []
         """The incidents that have struck in the present attempt."""
+        self._struck_since_progress: list[Incident] = []
         self._excused: set[Incident] = set()
         """The bad paths and bugs for which a healthy node has been excluded."""
 
     def note_progress(self) -> None:
         self._failed_rounds = 0
         self._failed_attempts = 0
+        self._struck_since_progress.clear()
 
     def note_save(self, step: int) -> None:
         if step > self._furthest_save:
@@ -71,6 +76,7 @@ class Oracle:
         self._cause = cause
         self._idle_since = self._life.clock.now
         self._struck.append(cause)
+        self._struck_since_progress.append(cause)
         if not cause.is_free:
             self._failed_rounds += 1
 
@@ -135,15 +141,22 @@ class Oracle:
             requeues = self._failed_attempts
             limit = self._settings.num_job_retries_on_failure
             require(requeues <= limit, Rule.LIMITS, f"{requeues} requeues for failures without progress")
-        elif bug is not None and self._cause is bug:
+        elif bug is not None and bug.strikes > 0:  # the last failure may be another incident's
             require(end.code != ExitCode.COMPLETED, Rule.BUG, last_line)
             # Ranks report finished steps, so the line may name the last one before the bug.
             last = bug.step - 1
             names_step = re.search(rf"\bstep (beyond {last}|{last}|{bug.step})\b|\bafter {last} steps", last_line)
             require(names_step, Rule.BUG, f"{bug}: {last_line}")
-        else:
+        elif not self._looks_like_bug():
             require(end.code == ExitCode.COMPLETED, Rule.COMPLETES, f"{self._cause}: {last_line}")
             require(self._life.steps in self._life.storage.committed, Rule.COMPLETES, "the last step is not stored")
+
+    def _looks_like_bug(self) -> bool:
+        """Whether the last failure is one of LIKE_BUGS, and another node has had it since the last progress."""
+        if self._cause is None or self._cause.kind not in LIKE_BUGS:
+            return False
+        nodes = {incident.node for incident in self._struck_since_progress if incident.kind == self._cause.kind}
+        return len(nodes) > 1
 
     def begin_attempt(self) -> None:
         self._idle_since = self._life.clock.now

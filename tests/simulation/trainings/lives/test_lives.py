@@ -19,7 +19,7 @@ from perdure.protocol.exit_codes import ExitCode
 from ..rules import Violation
 from .catalogue import BUGS, INCIDENTS, draw
 from .life import HOUR_S, Life
-from .oracle import Rule
+from .oracle import LIKE_BUGS, Rule
 
 pytestmark = pytest.mark.slow
 
@@ -39,6 +39,8 @@ SEEDS = (
     8100313,  # a node that cannot write is replaced by a spare whose port was down from the start
     8100461,  # the file system stalls on a node that has failed before
     8100492,  # a rank that cannot be killed is replaced by a spare that hangs
+    8400153,  # the file system stalls on a node that was once lost together with others
+    8400315,  # a bad path hides the program's bug in the last rounds
 )
 SEARCHED_SEEDS = 10
 READ_ONLY = "a node cannot write checkpoints"
@@ -49,6 +51,11 @@ CASES = list(product(INCIDENTS, (True, False)))
 def test_a_life_of_a_month(seed: int) -> None:
     life = Life.of_seed(seed).run()
     assert life.attempt.end.code == ExitCode.COMPLETED or life.bug.cost_s > 0
+
+
+@pytest.mark.parametrize(("seed", "code"), [(8400196, ExitCode.NO_PROGRESS), (8100041, 1)], ids=LIKE_BUGS)
+def test_the_same_defect_on_two_nodes_is_taken_for_a_bug(seed: int, code: int) -> None:
+    assert Life.of_seed(seed).run().attempt.end.code == code
 
 
 @pytest.mark.release
