@@ -63,6 +63,8 @@ def test_the_job_of_the_guide_goes_through_a_kill(stub, tmp_path):
     lines = re.sub(r" \(local tier\).*", "...", KILL_LINES)
     if "NO_RESCUE" not in console or "has no earlier loss" in console:
         lines = re.sub(r".*(NO_RESCUE|RESUME).*\n", "", lines)
+    if "saved at the fault:" in console:  # the kill's moment gives another reason, such as an unfinished update
+        lines = re.sub(r".*NO_RESCUE.*\n", "", lines)
     assert_has_lines(console, lines)
     assert "n2/0 takes rank 1" in console
     events = re.findall(r"\b(FAULT|NO_RESCUE|STANDBY|PROGRAM|RECOVERED) ", console)
