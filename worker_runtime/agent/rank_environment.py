@@ -31,6 +31,9 @@ class RankEnvironment:
         if options.command[1:2] != ("-u",):
             # Python would hold back what it prints to a pipe, and lose it when the rank is killed.
             self._common.setdefault("PYTHONUNBUFFERED", "1")
+        if not self._common.get("PYTHONHASHSEED"):
+            # Scripts number their labels by the order of a set of strings, which must not change at a restart.
+            self._common["PYTHONHASHSEED"] = "0"
         self._announced: dict[str, str] = {}
         self.is_scripts_save = False
         self.base = self._common

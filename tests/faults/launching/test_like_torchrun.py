@@ -168,6 +168,7 @@ def test_the_environment_of_each_attempt(both, line, env):
     assert ours.saw.keys() == theirs.saw.keys() == {"0-0", "0-1", "1-0", "1-1"}
     for key, environ in ours.saw.items():
         mine = {name: name in OWN_VALUES or value for name, value in environ.items() if not name.startswith("PERDURE_")}
+        assert mine.pop("PYTHONHASHSEED") == "0"
         assert mine == {name: name in OWN_VALUES or value for name, value in theirs.saw[key].items()}
 
 
