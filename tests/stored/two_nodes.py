@@ -1,4 +1,4 @@
-"""Unpacks and continues the samples of jobs on two nodes."""
+"""Unpacks and continues the samples of jobs on several nodes."""
 
 import os
 import shutil
@@ -41,10 +41,10 @@ def restore_tier(job, directory):
 
 
 def run_nodes(job, *arguments, code=0, env=None, node_envs=({}, {}), perdure=PERDURE, popen=WarmPopen):
-    """Run both nodes until they exit with `code`, and return their output."""
+    """Run one node for each of `node_envs` until they exit with `code`, and return their output."""
     inherited = {name: value for name, value in os.environ.items() if not name.startswith(("PERDURE_", "SLURM"))}
     env = inherited | {"PERDURE_SIGNING_KEY": SIGNING_KEY, "GLOO_SOCKET_IFNAME": "lo"} | (env or {})
-    flags = ["--job=sample", "--run-dir=run", "--nnodes=2", "--nproc=1", "--master-addr=127.0.0.1"]
+    flags = ["--job=sample", "--run-dir=run", f"--nnodes={len(node_envs)}", "--nproc=1", "--master-addr=127.0.0.1"]
     with ExitStack() as stack:
         file = stack.enter_context(open(job / "output", "ab"))
         streams = {"stdin": subprocess.DEVNULL, "stdout": file, "stderr": file}
@@ -56,5 +56,5 @@ def run_nodes(job, *arguments, code=0, env=None, node_envs=({}, {}), perdure=PER
             stack.callback(agent.kill)
         codes = [agent.wait(DEADLINE_S) for agent in agents]
     output = (job / "output").read_text()
-    assert codes == [code, code], output
+    assert codes == [code] * len(node_envs), output
     return output
