@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 from ._moved import AliasImporter as _AliasImporter
 
-__version__ = "0.10.0"
+__version__ = "0.11.0"
 
 _sys.meta_path.insert(0, _AliasImporter())
 

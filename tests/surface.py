@@ -1,14 +1,12 @@
-"""Prints the public surface of the installed perdure, one fact per line. It also works on earlier releases.
+"""Prints the public surface of the installed perdure, one fact per line.
 
 `python -P tests/surface.py --pin` rewrites the pin of the unreleased version. `test_surface.py` fails if the surface
-differs from that pin, or lacks a line of a release. To release a version, add it to `RELEASED`, which freezes its pin.
+differs from that pin, or lacks a line of the latest release. Setting `RELEASED` to a version freezes its pin.
 """
 
 import argparse
-import ast
 import contextlib
 import enum
-import importlib
 import inspect
 import io
 import json
@@ -17,13 +15,14 @@ import sys
 import tempfile
 import types
 import typing
+from importlib import import_module
 from pathlib import Path
 from unittest import mock
 
 STORED = Path(__file__).parent / "stored"
 
-RELEASED = ("dce0f70", "782fc1d", "0.2.0", "328f39a", "3a87bab", "056f9a7", "0.5.0", "0.6.0", "0.7.0", "0.8.0", "0.9.0")
-"""The pins that never change. 0.2.0 is an earlier, partial pin of 328f39a. CONTRIBUTING.md has the other commits."""
+RELEASED = "0.10.0"
+"""The latest release, whose pin never changes."""
 
 FRAMEWORKS = ("huggingface", "lightning", "torchtitan", "megatron", "inprocess")
 MODULES = ("perdure", "perdure.checkpoint_io", "perdure.worker_runtime", *(f"perdure.{name}" for name in FRAMEWORKS))
@@ -82,7 +81,7 @@ RUNTIME_ONLY = {
 def find(name):
     module, _, attribute = name.rpartition(".")
     try:
-        return getattr(importlib.import_module(module), attribute)
+        return getattr(import_module(module), attribute)
     except (ImportError, AttributeError):
         return None
 
@@ -102,22 +101,13 @@ def parameters(name, function):
             yield f"optional {name} {each.name}"
 
 
-def load(module):
-    try:
-        return importlib.import_module(module)
-    except ModuleNotFoundError as error:
-        if not error.name.startswith("perdure."):  # earlier releases have fewer modules
-            raise
-        return types.SimpleNamespace(__all__=())
-
-
 def python_names():
-    names = [f"{module}.{name}" for module in MODULES for name in load(module).__all__]
+    names = [f"{module}.{name}" for module in MODULES for name in import_module(module).__all__]
     names += [
         f"{module}.{name}"
         for module in DROP_INS
-        for name, kind in inspect.getmembers(load(module), inspect.isclass)
-        if not name.startswith("_") and inspect.getmodule(kind) is load(module)
+        for name, kind in inspect.getmembers(import_module(module), inspect.isclass)
+        if not name.startswith("_") and inspect.getmodule(kind) is import_module(module)
     ]
     for name in (*names, *DOCUMENTED):
         found = find(name)
@@ -128,7 +118,7 @@ def python_names():
             yield from parameters(name, found)
         elif inspect.isclass(found) and issubclass(found, BaseException):
             yield from (f"base {name} {base.__name__}" for base in found.__mro__ if base.__module__ == "builtins")
-            exported = {each: find(f"perdure.{each}") for each in load("perdure").__all__}
+            exported = {each: find(f"perdure.{each}") for each in import_module("perdure").__all__}
             yield from (f"base {name} {each}" for each, base in exported.items() if base in found.__mro__)
         elif isinstance(found, enum.EnumType):
             yield from (f"member {name}.{each.name} {each.value}" for each in found)
@@ -158,7 +148,7 @@ def run(*words):
         contextlib.suppress(SystemExit),
         mock.patch("sys.argv", ["perdure", *words]),
     ):
-        find("perdure.bin.main.main")()
+        find("perdure.cli.main.main")()
     return output.getvalue()
 
 
@@ -176,14 +166,14 @@ def flags(*command):
 
 
 def constants():
-    for name, knob in (find("perdure.protocol.settings.KNOBS") or find("perdure.protocol.knobs.KNOBS")).items():
+    for name, knob in find("perdure.protocol.settings.KNOBS").items():
         yield f"setting {name}"
         yield from (f"setting {name} {choice}" for choice in knob.choices if name != "ckpt_format")
-    yield from (f"setting {name}" for name in find("perdure.protocol.config.bridge.FIELDS") or ())
+    yield from (f"setting {name}" for name in find("perdure.protocol.config.bridge.FIELDS"))
     codes = find("perdure.protocol.exit_codes.ExitCode")
     assert issubclass(codes, enum.IntEnum)
     yield from (f"exit {code.value} {code.name}" for code in codes)
-    for name, event in (find("perdure.protocol.log_events.catalog.DECLARED") or {}).items():
+    for name, event in find("perdure.protocol.log_events.catalog.DECLARED").items():
         yield f"event {name}"
         # `brief` and `timeout` only shape the text, and are no keys in the JSON log.
         keys = [field for field in event.__struct_encode_fields__ if field not in ("brief", "timeout")]
@@ -191,14 +181,14 @@ def constants():
 
 
 def metrics(sample):
-    if job_metrics := find("perdure.controller.exporter.metrics.job_metrics"):
-        attempts = find("perdure.controller.history.reader.HistoryReader")(Path(sample)).read()
-        for family in job_metrics(find("perdure.controller.model.build.build_model")(attempts, 2e9)):
-            name = f"metric {family.name}{'_total' * (family.type == 'counter')}"
-            yield f"{name} {family.type}"
-            yield from (f"{name} label {label}" for label in family._labelnames)
-            labels = (pair for each in family.samples for pair in each.labels.items())
-            yield from (f"{name} label {label} {value}" for label, value in labels if label != "perdure_job")
+    attempts = find("perdure.controller.history.reader.HistoryReader")(Path(sample)).read()
+    model = find("perdure.controller.model.build.build_model")(attempts, 2e9)
+    for family in find("perdure.controller.exporter.metrics.job_metrics")(model):
+        name = f"metric {family.name}{'_total' * (family.type == 'counter')}"
+        yield f"{name} {family.type}"
+        yield from (f"{name} label {label}" for label in family._labelnames)
+        labels = (pair for each in family.samples for pair in each.labels.items())
+        yield from (f"{name} label {label} {value}" for label, value in labels if label != "perdure_job")
 
 
 def key_paths(value, path):
@@ -221,8 +211,8 @@ def json_keys(sample):
             "inspect": ("inspect", f"{folder}/run"),
             "list": ("checkpoints", "list", f"--save={folder}/save"),
             "verify": ("checkpoints", "verify", f"--save={folder}/save"),
-            **({"jobs": ("jobs", f"{folder}/run")} if find("perdure.bin.jobs_command.main") else {}),
-            **({"status": ("status", f"{folder}/run")} if find("perdure.bin.status_command.main") else {}),
+            "jobs": ("jobs", f"{folder}/run"),
+            "status": ("status", f"{folder}/run"),
         }.items():
             text, decoder = run(*words, "--json").strip(), json.JSONDecoder()
             assert text, name
@@ -232,40 +222,20 @@ def json_keys(sample):
                 yield from key_paths(value, name)
 
 
-def events_in_source():
-    """Yield the first arguments of the methods `tell` and `line`, with which the first releases logged."""
-    root = Path(importlib.import_module("perdure").__file__).parent
-    for path in (*root.glob("controller/**/*.py"), *root.glob("bin/*.py")):
-        for node in ast.walk(ast.parse(path.read_text())):
-            match node:
-                case ast.Call(func=ast.Attribute(attr="tell" | "line"), args=[ast.Constant(str() as name), *_]):
-                    yield name
-
-
-def logged_events(sample):
-    """For a release that did not declare its events, yield those in its source, and their keys in its sample."""
-    if find("perdure.protocol.log_events.catalog.DECLARED") is None:
-        yield from (f"event {name}" for name in (*events_in_source(), "agent_lost", "node_lost"))  # kinds of faults
-        lines = [json.loads(line) for line in Path(sample, "perdure.jsonl").read_text().splitlines()]
-        for line in lines:
-            yield f"event {line['event']}"
-            yield from (f"event {line['event']} {key}" for key in line.keys() - lines[0].keys())
-
-
 def main():
     parser = argparse.ArgumentParser(description=__doc__)
     samples = [STORED / "finished" / release for release in ("782fc1d", "328f39a")]
     parser.add_argument("samples", nargs="*", default=samples, help="run directories that this perdure can read")
     parser.add_argument("--pin", action="store_true", help="rewrite the pin of the unreleased version")
     args, version = parser.parse_args(), find("perdure.__version__")
-    if args.pin and version in RELEASED:
+    if args.pin and version == RELEASED:
         parser.error(f"{version} is released, so its pin cannot change: raise perdure.__version__ first")
     # The surface does not depend on these packages, which take long to import.
     sys.modules["nemo_run"] = types.SimpleNamespace(Plugin=object)
     sys.modules["transformers.trainer"] = types.ModuleType("transformers.trainer")
     lines = {*python_names(), *flags(), *constants()}
     for sample in args.samples:
-        lines |= {*json_keys(sample), *logged_events(sample), *metrics(sample)}
+        lines |= {*json_keys(sample), *metrics(sample)}
     write = (STORED / "surface" / f"{version}.txt").write_text if args.pin else sys.stdout.write
     write("".join(f"{line}\n" for line in sorted(lines)))
 

@@ -1,4 +1,4 @@
-"""The public surface keeps everything that a release offered, and changes only together with its pin."""
+"""The public surface keeps everything that the latest release offered, and changes only together with its pin."""
 
 import sys
 
@@ -11,8 +11,8 @@ from .surface import RELEASED
 from .tree import tracked
 from .warm import run_warm
 
-WITHDRAWN = {"exit 2 USAGE", "event begins_anew", "event too_wide"}
-"""What the second release changed in the first, and the event of a limit that is gone. CHANGELOG.md lists these."""
+WITHDRAWN = ()
+"""The beginnings of the release's lines that are gone on purpose. CHANGELOG.md lists these."""
 
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("surface")]
 
@@ -24,12 +24,12 @@ def surface():
     return comparable(done.stdout)
 
 
-@pytest.mark.parametrize("release", RELEASED)
-def test_every_released_interface_still_exists(surface, release):
-    assert sorted(pinned(release) - surface - WITHDRAWN) == []
+def test_every_released_interface_still_exists(surface):
+    gone = pinned(RELEASED) - surface
+    assert sorted(line for line in gone if not f"{line} ".startswith(WITHDRAWN)) == []
 
 
 def test_every_change_is_pinned(surface):
-    assert {path.stem for path in tracked("tests/stored/surface")} == {*RELEASED, perdure.__version__}
+    assert {path.stem for path in tracked("tests/stored/surface")} == {RELEASED, perdure.__version__}
     changed = sorted(surface ^ pinned(perdure.__version__))
     assert changed == [], "if these are meant to be public, run: python -P tests/surface.py --pin"

@@ -6,7 +6,7 @@ from pathlib import Path
 
 from .outcomes import Machine, cached_outcome
 from .table import VARIED
-from .versions import LAST_RELEASE, unpack
+from .versions import unpack
 
 STORED = Path(__file__).with_name("stored.json")
 IN_CI = (
@@ -20,7 +20,7 @@ IN_CI = (
 
 
 def main():
-    release = unpack(LAST_RELEASE)
+    release = unpack()
     outcomes = {}
     with tempfile.TemporaryDirectory() as folder:
         for name in IN_CI:

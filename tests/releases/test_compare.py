@@ -2,8 +2,8 @@
 
     bin/test tests/releases --suite=release -s
 
-COMPARE_WITH=0.6.0 selects an earlier release, and then only the five varied programs. COMPARE_ROWS selects the rows
-whose whole names match a regular expression. differences.py lists what is meant to differ.
+COMPARE_ROWS selects the rows whose whole names match a regular expression. differences.py lists what is meant to
+differ.
 """
 
 import faulthandler
@@ -20,9 +20,8 @@ from .differences import INTENDED, Intended, problems
 from .outcomes import Machine, cached_outcome, run_row
 from .store import IN_CI, STORED
 from .table import ON_CPUS, ON_GPUS, VARIED
-from .versions import COMMITS, LAST_RELEASE, OF_CHECKOUT
+from .versions import LAST_RELEASE, OF_CHECKOUT
 
-RELEASE = os.environ.get("COMPARE_WITH", LAST_RELEASE)
 BUSY_ROWS = 2
 SLEEPING_ROWS = 3
 """The numbers of rows that run at once."""
@@ -30,15 +29,12 @@ SLEEPING_ROWS = 3
 
 def selected(rows):
     pattern = os.environ.get("COMPARE_ROWS", ".*")
-    rows = {name: row for name, row in rows.items() if re.fullmatch(pattern, name)}
-    if RELEASE != LAST_RELEASE:
-        rows = {name: row for name, row in rows.items() if name in VARIED}
-    return rows
+    return {name: row for name, row in rows.items() if re.fullmatch(pattern, name)}
 
 
 @pytest.fixture
 def release():
-    version = versions.unpack(RELEASE)
+    version = versions.unpack()
     yield version
     version.warm.end_templates()
 
@@ -59,7 +55,7 @@ def compare(name, row, release, machine, folder):
     released, output = cached_outcome(row, release, machine, folder / release.name / name)
     folder = folder / OF_CHECKOUT.name / name
     current, lines = run_with_checkout(name, row, machine, folder)
-    lines += problems(name, release.name, released, current)
+    lines += problems(name, released, current)
     if lines:
         lines.append(f"    the output is in {output} and in {folder / 'output'}")
     print("\n".join(lines) or f"{name}: ok", flush=True)
@@ -112,35 +108,33 @@ def test_a_program_has_the_stored_outcome_of_the_release(name, tmp_path):
     stored = json.loads(STORED.read_text())
     assert stored["release"] == LAST_RELEASE, "run: python -m tests.releases.store"
     current, lines = run_with_checkout(name, VARIED[name], Machine(), tmp_path)
-    lines += problems(name, LAST_RELEASE, stored["outcomes"][name], current)
+    lines += problems(name, stored["outcomes"][name], current)
     assert lines == [], (tmp_path / "output").read_text()
 
 
-def test_each_intended_difference_names_releases_and_rows():
+def test_each_intended_difference_names_rows():
     for change in INTENDED:
-        assert set(change.releases) <= COMMITS.keys()
         assert change.rows.keys() <= (ON_CPUS | ON_GPUS).keys()
         assert {key for row in change.rows.values() for key in row} <= {"exit_code", "bits", "checkpoints", "resumes"}
 
 
 @pytest.mark.parametrize(
-    ("name", "release_name", "exit_code", "is_accepted"),
+    ("name", "exit_code", "is_accepted"),
     [
-        ("unlisted", "1.0", 93, True),
-        ("unlisted", "1.0", 75, False),
-        ("listed", "1.0", 75, True),
-        ("listed", "1.0", 93, False),
-        ("listed", "1.0", 1, False),
-        ("listed", "0.9", 75, False),
+        ("unlisted", 93, True),
+        ("unlisted", 75, False),
+        ("listed", 75, True),
+        ("listed", 93, False),
+        ("listed", 1, False),
     ],
 )
-def test_exactly_the_listed_differences_must_occur(name, release_name, exit_code, is_accepted):
-    intended = [Intended(("1.0",), "a reason", {"listed": {"exit_code": [75]}})]
-    lines = problems(name, release_name, {"exit_code": [93]}, {"exit_code": [exit_code]}, intended)
+def test_exactly_the_listed_differences_must_occur(name, exit_code, is_accepted):
+    intended = [Intended("a reason", {"listed": {"exit_code": [75]}})]
+    lines = problems(name, {"exit_code": [93]}, {"exit_code": [exit_code]}, intended)
     assert (lines == []) == is_accepted
 
 
 def test_a_clone_without_the_release_skips_the_comparison(monkeypatch):
-    monkeypatch.setitem(COMMITS, "1.0", "0" * 40)
+    monkeypatch.setattr(versions, "COMMIT", "0" * 40)
     with pytest.raises(pytest.skip.Exception, match="full clone"):
-        versions.unpack("1.0")
+        versions.unpack()

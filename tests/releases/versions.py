@@ -1,12 +1,11 @@
-"""The two sides of the comparison: the checkout, and a release that is unpacked from git's history into `build/`.
+"""The two sides of the comparison: the checkout, and the latest release, unpacked from git into `build/`.
 
-A release uses the packages of the checkout's environment, and hides the checkout's perdure by PYTHONPATH. Its jobs
+The release uses the packages of the checkout's environment, and hides the checkout's perdure by PYTHONPATH. Its jobs
 start warm, with the release's own tests/warm.py and tests/steady.py, because those name perdure's modules.
 """
 
 import importlib.util
 import io
-import re
 import subprocess
 import tarfile
 import tempfile
@@ -23,9 +22,8 @@ from ..warm import CHECKOUT
 
 UNPACKED = CHECKOUT / "build" / "releases"
 
-COMMITS = dict(re.findall(r"^\| ([\d.]+) \| (\w+) \|", (CHECKOUT / "CONTRIBUTING.md").read_text(), re.MULTILINE))
-"""Version -> commit, from the table of releases. The newest comes first."""
-LAST_RELEASE = next(iter(COMMITS))
+LAST_RELEASE = "0.10.0"
+COMMIT = "b52da807"
 
 
 class Version(NamedTuple):
@@ -42,24 +40,23 @@ class Version(NamedTuple):
 OF_CHECKOUT = Version("checkout", warm)
 
 
-def unpack(name):
-    """Return the release with this version number, or skip the test if this clone lacks its commit."""
-    assert name in COMMITS, f"{name} is no release. CONTRIBUTING.md lists {', '.join(COMMITS)}"
-    folder = UNPACKED / COMMITS[name]
+def unpack():
+    """Return the latest release, or skip the test if this clone lacks its commit."""
+    folder = UNPACKED / COMMIT
     if not folder.exists():
-        _install(_archive_of(name), folder)
+        _install(_archive(), folder)
     spec = importlib.util.spec_from_file_location("released_warm", folder / "tests" / "warm.py")
     module = importlib.util.module_from_spec(spec)
     spec.loader.exec_module(module)
     module.CHECKOUT = CHECKOUT  # its templates get the part of PYTHONPATH that lies in this directory
-    return Version(name, module, (folder / "site-packages",), folder / "outcomes")
+    return Version(LAST_RELEASE, module, (folder / "site-packages",), folder / "outcomes")
 
 
-def _archive_of(name):
+def _archive():
     try:
-        return subprocess.run(["git", "archive", COMMITS[name]], cwd=CHECKOUT, capture_output=True, check=True).stdout
+        return subprocess.run(["git", "archive", COMMIT], cwd=CHECKOUT, capture_output=True, check=True).stdout
     except (FileNotFoundError, subprocess.CalledProcessError):
-        pytest.skip(f"git's history lacks {COMMITS[name]}, the release {name}; use a full clone")
+        pytest.skip(f"git's history lacks {COMMIT}, the release {LAST_RELEASE}; use a full clone")
 
 
 def _install(archive, folder):

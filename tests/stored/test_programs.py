@@ -1,4 +1,4 @@
-"""The programs in the manual of each release survive an exception and a kill, and end with the weights of plain torch.
+"""The programs in the latest release's manual survive an exception and a kill, and end with plain torch's weights.
 
 A prelude injects the faults through the libraries that a program calls, so the program's text stays as it was.
 """
@@ -19,7 +19,7 @@ pytestmark = pytest.mark.fault
 PROGRAMS = Path(__file__).parent / "programs"
 PRELUDE = """
 def _prepare():
-    import os, signal, sys, time, torch
+    import os, signal, sys, torch
 
     def inject_fault():
         if os.environ["RANK"] != "0":
@@ -31,17 +31,11 @@ def _prepare():
         if os.path.getsize("calls") == 55:
             os.kill(os.getpid(), signal.SIGKILL)
 
-    def sleep(seconds, original=time.sleep):
-        if sys._getframe(1).f_globals is globals():  # the program's stand-in for its work
-            return inject_fault()
-        original(seconds)
-
     def square(tensor, original=torch.Tensor.square):
         if sys._getframe(1).f_globals is globals():
             inject_fault()
         return original(tensor)
 
-    time.sleep = sleep
     torch.Tensor.square = square
     torch.manual_seed(0)
 
@@ -65,16 +59,6 @@ def run_program(launch, tmp_path):
     return run
 
 
-@pytest.mark.parametrize("name", ["dce0f70-readme", "782fc1d-readme", "328f39a-readme"])
-def test_a_program_with_its_own_loop(run_program, name):
-    expected = torch.zeros(8)
-    for _ in range(200):
-        expected -= 0.1 * torch.ones(8)
-    state = {"weight": torch.zeros(8)}
-    run_program(name, 200, state, nproc=2, save_interval=20)
-    assert torch.equal(state["weight"], expected)
-
-
 def batches_of_all_ranks(dataset, ranks):
     for epoch in count():
         if ranks == 1:
@@ -86,12 +70,10 @@ def batches_of_all_ranks(dataset, ranks):
         yield from zip(*(DataLoader(dataset, 32, sampler=sampler) for sampler in samplers), strict=True)
 
 
-def trained_without_perdure(name, ranks, steps):
+def trained_without_perdure(ranks, steps):
     torch.manual_seed(0)
-    if name == "3a87bab-readme":
-        model, dataset = torch.nn.Linear(8, 1), torch.randn(1024, 8)
-    else:
-        dataset, model = torch.randn(1024, 8), torch.nn.Linear(8, 1)
+    dataset = torch.randn(1024, 8)
+    model = torch.nn.Linear(8, 1)
     optimizer = torch.optim.AdamW(model.parameters())
     for batches in islice(batches_of_all_ranks(dataset, ranks), steps):
         optimizer.zero_grad()
@@ -104,13 +86,10 @@ def trained_without_perdure(name, ranks, steps):
 @pytest.mark.parametrize(
     ("name", "ranks", "steps", "is_stopped"),
     [
-        ("3a87bab-readme", 2, 100, True),
-        ("3a87bab-trainer", 2, 100, True),
-        ("056f9a7-readme", 1, 100, True),
-        ("056f9a7-trainer", 2, 100, True),
-        in_release("3a87bab-trainer", 2, 1000, False),
-        in_release("056f9a7-readme", 1, 3200, False),
-        in_release("056f9a7-trainer", 2, 1000, False),
+        ("readme", 1, 100, True),
+        ("trainer", 2, 100, True),
+        in_release("readme", 1, 3200, False),
+        in_release("trainer", 2, 1000, False),
     ],
 )
 @pytest.mark.filterwarnings("ignore:perdure.*not restored")
@@ -119,5 +98,5 @@ def test_a_program_with_perdures_loop(run_program, name, ranks, steps, is_stoppe
     saved = model if ranks == 1 else torch.nn.ModuleDict({"module": model})
     exit_interval = steps if is_stopped else None
     run_program(name, steps, {"model": saved}, nproc=ranks, save_interval=20, exit_interval=exit_interval)
-    expected = trained_without_perdure(name, ranks, steps)
+    expected = trained_without_perdure(ranks, steps)
     torch.testing.assert_close(model.state_dict(), expected.state_dict(), rtol=0, atol=0)
