@@ -72,6 +72,7 @@ class Origin(msgspec.Struct):
     data: the result of `data_options`. Empty before release 0.9.
     first_step: the step of the training's first load, such as one from another directory. 0 before release 0.10.
     first_batches: None without an external loader, and before release 0.10. Only rank 0 knows them.
+    has_router_buffers: adapters were saved with all of the routers' buffers. False before release 0.11.
     """
 
     options: dict[str, Any] = {}
@@ -92,6 +93,7 @@ class Origin(msgspec.Struct):
     data: dict[str, str] = {}
     first_step: int = 0
     first_batches: FirstBatches | None = None
+    has_router_buffers: bool = False
 
     @property
     def is_packed(self) -> bool:
