@@ -786,6 +786,14 @@ class Settings(msgspec.Struct, frozen=True):
             off="jobs without save that share a local directory are one training",
         ),
     ] = None
+    lazy_save: Annotated[
+        bool,
+        Knob(
+            "Create the directory save only when a checkpoint is written there, for a batch script that tests whether "
+            "it exists. Set automatically for a Megatron job whose first load is from another directory.",
+            Settable.BY_SCRIPT,
+        ),
+    ] = False
     non_persistent_local_ckpt_algo: Annotated[
         Literal["fully_parallel", "atomic"],
         Knob(

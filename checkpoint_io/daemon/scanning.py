@@ -139,12 +139,12 @@ class Scanner:
         problems: list[UnusableDirectory] = []
         for tier, directory in directories.items():
             stores_work = tier is Tier.DURABLE or begin.save is None
-            why = await self._check_directory(tier, directory, stores_work=stores_work)
+            why = await self._check_directory(begin, tier, directory, stores_work=stores_work)
             if isinstance(why, Outage) and stores_work and not has_begun:
                 self._send(DirectoryProblems((UnusableDirectory(tier, str(why), is_outage=True),)))
                 while isinstance(why, Outage):
                     await trio.sleep(SCAN_RETRY_S)
-                    why = await self._check_directory(tier, directory, stores_work=True)
+                    why = await self._check_directory(begin, tier, directory, stores_work=True)
             if why:
                 problems.append(UnusableDirectory(tier, str(why), is_outage=isinstance(why, Outage)))
         self._checked.set()
@@ -152,7 +152,7 @@ class Scanner:
             self._send(DirectoryProblems(tuple(problems)))
         return {problem.tier for problem in problems}
 
-    async def _check_directory(self, tier: Tier, directory: str, *, stores_work: bool) -> str | None:
+    async def _check_directory(self, begin: Begin, tier: Tier, directory: str, *, stores_work: bool) -> str | None:
         try:
             secure(directory)  # shared memory does not hang
         except OSError as error:
@@ -160,7 +160,7 @@ class Scanner:
         location = location_of(directory)
         check = storage(location).check
         if tier is Tier.DURABLE:
-            check = partial(check_home, location)
+            check = partial(check_home, location, creates=not begin.lazy_save)
         elif stores_work:
             check = partial(check_local, location)
         with trio.move_on_after(TRIAL_S):

@@ -187,10 +187,11 @@ class TrainingKeeper:
             if (error := await self._try_to_store(tier)) is None:
                 stored = wanted
                 continue
-            if not has_logged:
+            awaits_checkpoint = tier is Tier.DURABLE and self._begin.lazy_save and isinstance(error, FileNotFoundError)
+            if not has_logged and not awaits_checkpoint:
                 text = f"cannot store the training's identity in {self._directories[tier]}: {error}; retrying"
                 self._log("warning", f"checkpoint daemon: {text}")
-            has_logged = True
+                has_logged = True
             await trio.sleep(RETRY_S)
         self._storing.discard(tier)
 

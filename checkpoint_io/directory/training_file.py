@@ -62,8 +62,14 @@ def read_training(path: Location) -> TrainingFile | None:
     return found
 
 
-def check_home(directory: Location) -> str | None:
-    """Test a job's `save` as `Storage.check` does. A full or read-only home of a training has an `Outage`."""
+def check_home(directory: Location, *, creates: bool = True) -> str | None:
+    """Test a job's `save` as `Storage.check` does. A full or read-only home of a training has an `Outage`.
+
+    creates: False leaves a missing directory missing, and tests the one in which it would be created.
+    """
+    path = storage(directory).mounted_path()
+    if path is not None and not creates:
+        directory = next(filter(os.path.lexists, (path, *path.parents)))
     why = storage(directory).check()
     if why is None:
         return None

@@ -25,7 +25,7 @@ def log_features(blocks: Blocks, round: Round, checkpoints: RoundCheckpoints | N
         _restart_name(blocks, round): True,
         "asynchronous checkpoints": settings.async_save and has_save,
         "local checkpoints": _writes_local_checkpoints(blocks, round, checkpoints),
-        "standby checkpoints with Megatron's writer": checkpoints is not None and checkpoints.standbys.are_expected,
+        "standby checkpoints with Megatron's writer": checkpoints is not None and checkpoints.standbys.is_on,
     }
     round.log(f"resiliency features: {', '.join(name for name, is_on in features.items() if is_on)}")
 
@@ -45,5 +45,5 @@ def _writes_local_checkpoints(blocks: Blocks, round: Round, checkpoints: RoundCh
     if round.settings.has_optional_tier:
         return False
     if has_automatic_local_interval(round):
-        return checkpoints.writer is not None or checkpoints.standbys.are_expected
+        return checkpoints.writer is not None or checkpoints.standbys.is_on
     return checkpoint.non_persistent_ckpt_type == "local" and bool(checkpoint.non_persistent_save_interval)

@@ -17,8 +17,6 @@ class Release(NamedTuple):
     """Whether this megatron-core contains Megatron-LM's `pretrain()`, which then has the same version."""
     has_writer: bool = False
     """Whether perdure's writer supports this Bridge."""
-    has_default_standbys: bool = False
-    """Whether this Bridge gets standby checkpoints beside its own writer unasked, which needs tests in many layouts."""
 
 
 RELEASES = (
@@ -26,9 +24,9 @@ RELEASES = (
     Release("0.4.2", "0.17.1"),
     Release("0.5.1", "0.18.2"),
     Release("0.6.0", "0.19.0", has_writer=True),
-    Release("0.6.2", "0.19.2", has_writer=True, has_default_standbys=True),
+    Release("0.6.2", "0.19.2", has_writer=True),
     Release("0.7.1", "0.20.1", has_writer=True),
-    Release("0.8.0", "0.21.0", has_writer=True, has_default_standbys=True),
+    Release("0.8.0", "0.21.0", has_writer=True),
 )
 NEWEST = RELEASES[-1]
 """The release against which the lists in `checkpoints/perdure_writer/version_checks.py` were written."""

@@ -62,6 +62,7 @@ class Begin(msgspec.Struct, frozen=True, tag="begin"):
     trainer_save_dir: That setting, unless the job has a different `save`.
     port: The port of the agent's previous daemon, or 0. Ranks that are restoring know no other.
     unreadable_wait_s: How long a scan waits for an unreadable newest checkpoint if an older one is usable.
+    lazy_save: That setting. The claim and the training's record then wait until the directory exists.
     """
 
     node: str
@@ -80,6 +81,7 @@ class Begin(msgspec.Struct, frozen=True, tag="begin"):
     is_total: bool = False
     port: int = 0
     unreadable_wait_s: float = inf
+    lazy_save: bool = False
 
     @property
     def home(self) -> str | None:

@@ -398,4 +398,5 @@ def daemon_begin_message(
         listen=listen_address(host, settings.network_interface),
         trainer_save_dir=trainer_save_dir,
         unreadable_wait_s=settings.forming_timeout,
+        lazy_save=settings.lazy_save,
     )

@@ -6,7 +6,7 @@ or an ID that the user has chosen.
 
 import functools
 from collections.abc import Generator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 
 from ...protocol.host.notes import Warn
 from ...protocol.messages.agent_rank import Enter
@@ -25,6 +25,9 @@ def same_run(enter: Enter, warn: Warn) -> Generator[None]:
         yield
     finally:
         set_current(None)
+        if enter.rank == 0:
+            with suppress(OSError):  # only a job with another run directory would miss the values
+                record.copy_to_lazy_save()
 
 
 @functools.cache

@@ -4,6 +4,8 @@ Each value is a small file that the first rank to ask creates, so ranks agree wi
 run are in a directory below `save`, or without it below the run directory. A job takes over the latest run of its
 training if there is a checkpoint to continue from, or if the job has begun that run before Slurm requeued it. If the
 trainer keeps its checkpoints by itself, the same job ID suffices. Any other job begins a new run.
+
+With `lazy_save`, the files stay in the run directory until a checkpoint has created `save`, and are then copied there.
 """
 
 import hashlib
@@ -12,6 +14,7 @@ import os
 import sys
 from collections import Counter
 from collections.abc import Callable
+from contextlib import suppress
 from datetime import datetime
 from fnmatch import filter as matching
 from functools import cached_property
@@ -89,18 +92,41 @@ class RunRecord:
             self._values[key] = value
         return self._values[key]
 
+    def copy_to_lazy_save(self) -> bool:
+        """Copy the values from the run directory to a `save` that was missing. Return whether it exists by now."""
+        settings = self._enter.settings
+        if settings.save is None or not settings.lazy_save:
+            return False
+        save = location_of(settings.save)
+        if not save.exists():
+            return False
+        for run in _entries(_run_directory() / DIRECTORY, f"{self._training}-*"):
+            copy = save / DIRECTORY / run.name
+            storage(copy).make()
+            for file in _entries(run, "*.json"):
+                with suppress(FileExistsError):
+                    storage(copy / file.name).write(storage(file).read_limited(), replace=False)
+        return True
+
     def _patiently(self, request: Callable[[], T]) -> T:
         return patiently(request, self._enter.settings.save_timeout)
 
     def _path(self, key: str) -> Location:
         return self._directory / f"{_digest(key)}.json"
 
+    @property
+    def _training(self) -> str:
+        """The beginning of the names of this training's runs."""
+        return f"function{self._enter.function}-{training_id_of(self._enter.attempt_id):08x}"
+
     @cached_property
     def _directory(self) -> Location:
         enter = self._enter
         save = self._enter.settings.save
-        home = location_of(save or os.environ.get("PERDURE_RUN_DIR", "."))
-        training = f"function{enter.function}-{training_id_of(enter.attempt_id):08x}"
+        if enter.settings.lazy_save and not self.copy_to_lazy_save():
+            save = None
+        home = location_of(save) if save else _run_directory()
+        training = self._training
         job = _digest(enter.job)
         latest = max(_entries(home / DIRECTORY, f"{training}-*"), key=str, default=None)
         has_checkpoint = enter.resume is not None or bool(save and lists_framework_checkpoints(home))
@@ -121,6 +147,10 @@ class RunRecord:
     def _warn_of(self, error: Exception) -> None:
         reason = getattr(error, "strerror", None) or error
         self._warn(f"cannot use {DIRECTORY} ({reason}), so a restart may log to another directory or tracker run")
+
+
+def _run_directory() -> Location:
+    return location_of(os.environ.get("PERDURE_RUN_DIR", "."))
 
 
 def _entries(directory: Location, pattern: str) -> list[Location]:

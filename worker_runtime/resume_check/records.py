@@ -21,7 +21,7 @@ import msgspec
 from msgspec.structs import replace
 
 from ...checkpoint_io.format.side_files import STEP_RECORDS, rank_file
-from ...checkpoint_io.storage.location import location_of, storage
+from ...checkpoint_io.storage.location import Location, location_of, storage
 from ...protocol.checkpoints import RESUME_CANDIDATES, SaveId
 from ...protocol.host.background import start_thread
 from ...protocol.host.limited_reads import FileTooLarge
@@ -142,6 +142,13 @@ def _entry_of(checkpoint: SaveId, entries: Iterable[Entry]) -> Entry | None:
     return next((entry for entry in entries if entry.checkpoint == checkpoint), None)
 
 
+def _read_entries(path: Location) -> list[Entry]:
+    try:
+        return decode(storage(path).read_limited())
+    except (FileNotFoundError, FileTooLarge):
+        return []
+
+
 def _latest(entries: Iterable[Entry]) -> list[Entry]:
     """Return the entries to keep. Of two for one checkpoint, the later one counts."""
     distinct: dict[SaveId, Entry] = {}
@@ -167,6 +174,8 @@ class RecordFile:
         self._added: list[Entry] = []
         self._written = self._added
         self._attempts = 0
+        self._awaits_save = settings().lazy_save
+        """Whether `save` may not exist yet, so that the records go to the run directory."""
         self._wakeups = SimpleQueue[None]()
         self._closing = Event()
         self._thread = Thread(target=self._serve, name="perdure-records", daemon=True)
@@ -204,17 +213,23 @@ class RecordFile:
         if self._added:
             self._defer_unwritten()
 
-    def _directory(self) -> tuple[str, str]:
-        """Return the directory that holds the records, and the name of their subdirectory. Raises KeyError."""
-        save = self._settings().save
-        if save is None:
-            return os.environ["PERDURE_RUN_DIR"], IN_RUN_DIRECTORY
-        return save, STEP_RECORDS
+    def _directories(self) -> list[tuple[str, str]]:
+        """Return each directory that may hold records, with the name of their subdirectory. Raises KeyError.
 
-    def _deferred_file(self) -> tuple[str, str]:
-        """Like `_directory`, with the path of the file that the writer process stores."""
-        root, directory = self._directory()
-        return root, f"{directory}/function{self._enter.function}-rank{self._enter.rank}-deferred.json"
+        New records go to the last one.
+        """
+        settings = self._settings()
+        directories: list[tuple[str, str]] = []
+        if settings.save is None or settings.lazy_save or self._awaits_save:
+            directories.append((os.environ["PERDURE_RUN_DIR"], IN_RUN_DIRECTORY))
+        if settings.save is not None and not self._awaits_save:
+            directories.append((settings.save, STEP_RECORDS))
+        return directories
+
+    def _deferred_files(self) -> list[tuple[str, str]]:
+        """Like `_directories`, with the path of the file that the writer process stores."""
+        name = f"function{self._enter.function}-rank{self._enter.rank}-deferred.json"
+        return [(root, f"{directory}/{name}") for root, directory in self._directories()]
 
     def _defer_unwritten(self) -> None:
         written = set(map(id, self._written))
@@ -223,18 +238,18 @@ class RecordFile:
         if unwritten:
             content = msgspec.json.encode(_Contents(FORMAT, unwritten))
         with suppress(KeyError):
-            self._defer(*self._deferred_file(), content)
+            self._defer(*self._deferred_files()[-1], content)
 
     def _read_deferred(self, deadline: float) -> list[Entry]:
         """Return what a dead predecessor has left. At the start of the round, that may not have been written yet."""
         results: list[list[Entry]] = []
 
         def read() -> None:
-            try:
-                root, name = self._deferred_file()
-                results.append(decode(storage(location_of(root) / name).read_limited()))
-            except Exception:
-                results.append([])
+            entries: list[Entry] = []
+            with suppress(Exception):
+                for root, name in self._deferred_files():
+                    entries += _read_entries(location_of(root) / name)
+            results.append(_latest(entries))
 
         with suppress(RuntimeError):  # the process cannot start a thread
             start_thread("perdure-records-reader", read)
@@ -265,19 +280,17 @@ class RecordFile:
         """Read the file once, and write the new entries. The checkpoints report the errors of their storage."""
         added = self._added
         with suppress(Exception):
-            given, directory = self._directory()
-            root = location_of(given)
-            mounted = storage(root).mounted_path()
+            if self._awaits_save:
+                self._awaits_save = not location_of(self._settings().save or "").exists()
+            directories = [(location_of(root), name) for root, name in self._directories()]
+            mounted = storage(directories[-1][0]).mounted_path()
             if mounted is not None and not mounted.is_dir():
                 return  # a write would create a directory that is only unmounted
-            path = rank_file(root, directory, self._enter.function, self._enter.rank)
+            paths = [rank_file(root, name, self._enter.function, self._enter.rank) for root, name in directories]
             if self._earlier is None:
-                try:
-                    self._earlier = decode(storage(path).read_limited())
-                except (FileNotFoundError, FileTooLarge):
-                    self._earlier = []
+                self._earlier = _latest(entry for path in paths for entry in _read_entries(path))
             if added is not self._written:
                 content = msgspec.json.encode(_Contents(FORMAT, _latest([*self._earlier, *added])))
                 # A restart waits for the last write, and its sync would queue behind the rescue's shards.
-                storage(path).write_own(content, sync=not self._closing.is_set())
+                storage(paths[-1]).write_own(content, sync=not self._closing.is_set())
                 self._written = added

@@ -181,12 +181,13 @@ class CallCheckpoints:
         is_offered = self._choice is WriterChoice.DEFAULT and not self._objection
         needs_save_for_standbys = not is_offered and self._job_save is None and self._support.obstacle is None
         if needs_save_for_standbys:
-            needs_request = self._support.needs_request or starts_elsewhere(checkpoint)
-            settings |= {STANDBY_SAVE: True, STANDBY_ON_REQUEST: needs_request}
+            settings |= {STANDBY_SAVE: True, STANDBY_ON_REQUEST: self._support.needs_request}
         if is_offered or needs_save_for_standbys:
             settings[OPTIONAL_SAVE] = True
             if self._save and not is_url(self._save):
                 settings["save"] = absolute_path(self._save).replace("$", "$$")
+                if starts_elsewhere(checkpoint):
+                    settings["lazy_save"] = True
         if is_offered or (self._choice is WriterChoice.ASKED_FOR and is_same_directory(self._save, self._job_save)):
             if checkpoint.async_save or is_offered:  # the launcher may turn async_save on
                 settings["on_busy"] = "wait"  # Megatron never skips a checkpoint

@@ -47,7 +47,6 @@ from .state import (
     GLU,
     STATE_SEAMS,
     MegatronLMState,
-    is_newest_series,
     lm_release,
     read_true_counts,
     saved_configuration,
@@ -131,7 +130,7 @@ def checkpoints_of(config: Config, container: Any, given: Mapping[str, Any], cal
     if setup := _uncovered_setup(container, given):
         support = StandbySupport(f"they do not support {setup}")
     else:
-        support = standby_support(config, callback=callback or _wrapped_save(), is_tested=is_newest_series())
+        support = standby_support(config, callback=callback or _wrapped_save())
     return CallCheckpoints(config.checkpoint, choice, find_objection, support)
 
 

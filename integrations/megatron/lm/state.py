@@ -8,7 +8,6 @@ from typing import Any
 
 from ....checkpoint_io.format.extra_files import EXTRA_FILES, TRAIN_STATE, unpack_files
 from ....checkpoint_io.format.names import committed_step
-from ....protocol.host.versions import numbers
 from ....protocol.patching.patches import Call, Patches, ignored
 from ....worker_runtime import Round
 from ....worker_runtime.training.checkpointer import checkpointer_of
@@ -18,7 +17,6 @@ from ..checkpoints.origin import Origin
 from ..checkpoints.perdure_writer.saved_state import GROUP, MegatronState
 from ..checkpoints.perdure_writer.version_checks import TrialSave
 from ..protocols import Config
-from ..tested_versions import NEWEST
 from .options import TRAINING
 
 CHECKPOINTING = f"{TRAINING}.checkpointing"
@@ -43,10 +41,6 @@ def lm_version() -> str:
 
 def lm_release() -> str:
     return f"Megatron-LM {lm_version()}"
-
-
-def is_newest_series() -> bool:
-    return numbers(lm_version())[:2] == numbers(NEWEST.core)[:2]
 
 
 def read_true_counts(original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:

@@ -19,7 +19,7 @@ from ...faults import harness
 from ...gpu.machines import PYTHON, CudaPopen  # noqa: F401
 from ..extra_packages import python_path
 from . import fp8_jobs
-from .jobs import DEADLINE_S, options, size_of, weights
+from .jobs import BRIDGES, DEADLINE_S, options, size_of, weights
 
 HERE = Path(__file__).resolve().parent
 OLD_BRIDGE = HERE.parents[2] / "build" / "old-bridge"
@@ -80,10 +80,15 @@ def pretrain(temporary, gpus, launch, tmp_path):
     """Return a function that starts tiny_bridge.py or another `script`: `pretrain(options, nproc=2, **settings)`.
 
     Jobs with the same `home` share their checkpoints and their record of faults. `through` precedes the script.
+    A job that asks for Bridge's manager or for Bridge 0.3 is to resume from what Bridge has written. So it has no
+    standby checkpoints, unless it gets `standby_interval` or `replication`.
     """
 
     def start(given, *, nproc=2, home="home", through=(), old=False, script="tiny_bridge.py", env=None, **settings):
         nodes = settings.get("nodes", ())
+        tests_bridges_writer = old is True or BRIDGES["custom_manager_class"] in json.dumps(given)
+        if tests_bridges_writer and "replication" not in settings:
+            settings.setdefault("standby_interval", "off")
         job = launch(
             "",
             command=[BridgePopen.python, *through, *program(script, given, tmp_path / home)],

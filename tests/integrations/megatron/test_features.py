@@ -29,7 +29,7 @@ def features(*, writer=True, checkpoint=None, **settings):
     }
     lines = []
     round = SimpleNamespace(rank=0, settings=Settings(**settings), log=lines.append)
-    log_features(blocks, round, SimpleNamespace(writer=writer or None, standbys=SimpleNamespace(are_expected=False)))
+    log_features(blocks, round, SimpleNamespace(writer=writer or None, standbys=SimpleNamespace(is_on=False)))
     (line,) = lines
     return set(line.removeprefix("resiliency features: ").split(", "))
 

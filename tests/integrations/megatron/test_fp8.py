@@ -118,7 +118,6 @@ def test_a_job_warns_if_bridge_cannot_load_its_checkpoints(pretrain, plain, mode
     env = {ALLOW_PICKLE: allows_pickle}
     job = run(pretrain, given, nproc=1, env=env)
     assert lines(job, "no resume is possible") == [Mentions(remedy)]
-    assert logged(job, "at_risk")[0] == Mentions("add --standby-interval auto"), "FP8 gets them only on request"
 
     plain(given, nproc=1, script=SCRIPT, env=env)
     assert error in plain(given, nproc=1, script=SCRIPT, env=env, code=1).output()

@@ -28,6 +28,7 @@ from ...mentions import Mentions
 
 FP8 = {"model": {"fp8": "hybrid"}}
 FSDP = {"ddp": {"use_megatron_fsdp": True}}
+NO_SAVES = {"checkpoint": {"save_interval": 0}}
 NEXT_JOB = Origin(attempt="2/0")
 
 
@@ -57,25 +58,22 @@ def take_over(monkeypatch, blocks, *, callback=None, save="/save", **given):
     [
         ({"checkpoint": {"save_retain_interval": 1000}}, {}),
         ({"model": {"bf16": False, "fp16": True}}, {}),
-        (FP8, {"standby_interval": "auto"}),
-        (FP8, {"non_persistent_save_interval": "auto"}),
+        (FP8, {}),
+        ({"model": {"bf16": False}}, {}),
+        ({"optimizer": {"optimizer": "soap", "optimizer_cpu_offload": True}}, {}),
+        ({"dataset": {"dataloader_type": "external"}}, {}),
+        ({"checkpoint": {"non_persistent_ckpt_type": "local"}}, {}),
+        ({"checkpoint": {"load": "/base", "save_optim": False}}, {}),
+        (NO_SAVES, {"standby_interval": "auto"}),
+        (NO_SAVES, {"non_persistent_save_interval": "auto"}),
     ],
 )
-def test_they_are_on_for_tested_kinds_and_on_request(monkeypatch, blocks, given):
+def test_they_are_on_for_every_kind_of_job(monkeypatch, blocks, given):
     assert take_over(monkeypatch, blocks, **given) == (True, [], None)
 
 
-@pytest.mark.parametrize(
-    ("blocks", "given"),
-    [
-        (FP8, {}),
-        ({"checkpoint": {"non_persistent_ckpt_type": "local"}}, {}),
-        ({"checkpoint": {"load": "/base"}}, {"save": None}),
-        ({"model": {"bf16": False}}, {}),
-        ({}, {"standby_interval": None}),
-    ],
-)
-def test_otherwise_the_risk_offers_the_option(monkeypatch, blocks, given):
+@pytest.mark.parametrize(("blocks", "given"), [(NO_SAVES, {}), ({}, {"standby_interval": None})])
+def test_a_job_that_has_turned_saves_off_is_offered_the_option(monkeypatch, blocks, given):
     assert take_over(monkeypatch, blocks, **given) == (False, [], Mentions("--standby-interval auto"))
 
 
@@ -83,7 +81,7 @@ def test_otherwise_the_risk_offers_the_option(monkeypatch, blocks, given):
     ("blocks", "job", "reason"),
     [
         (FSDP, {}, "use_megatron_fsdp"),
-        ({"dataset": {"dataloader_type": "external"}}, {}, "external"),
+        ({"dataset": {"dataloader_save": "/loaders"}}, {}, "dataloader_save"),
         ({"checkpoint": {"custom_manager_class": "own.Manager"}}, {}, "own.Manager"),
         ({}, {"callback": "on_checkpoint_save"}, "on_checkpoint_save"),
         ({}, {"save": None}, "no directory"),

@@ -7,7 +7,10 @@ import tarfile
 import pytest
 
 from ...mentions import Mentions
+from . import held_jobs
 from .conftest import HERE
+from .fp8_jobs import SCRIPT as FP8_SCRIPT
+from .fp8_jobs import fp8_options, states
 from .jobs import (
     DEADLINE_S,
     IN_PROCESS,
@@ -23,6 +26,7 @@ from .jobs import (
 from .lm_jobs import OVERLAPS, SCRIPT
 from .lm_jobs import run as run_megatron_lm
 from .test_checkpoint_features import VIRTUAL, WHOLE, WHOLE_GRAPH, case, needing, results
+from .test_checkpoint_loads import base_model
 from .writer_jobs import LOCAL, lines, run, steps
 
 pytestmark = [pytest.mark.fault, pytest.mark.xdist_group("bridge")]
@@ -58,8 +62,32 @@ def test_a_killed_rank_resumes_exactly_from_the_state_of_bridges_local_save(pret
     assert (steps(job), copies(job)) == ([10], [])
 
 
+def test_an_fp8_job_needs_no_setting(pretrain, plain_states):
+    given = fp8_options("mxfp8", ["raise:0:2"], train={"train_iters": 3})
+    job = pretrain(given, nproc=1, script=FP8_SCRIPT)
+    assert job.wait_end(DEADLINE_S) == 0, job.output()[-6000:]
+    assert (resumed_from(job), states(job)) == ([0, 1], plain_states(given, nproc=1))
+
+
+@pytest.mark.parametrize("writer", [RARE, {"save_interval": 500}], ids=["bridge", "perdure"])
+def test_only_a_checkpoint_creates_the_save_of_a_fine_tuning(pretrain, plain, writer):
+    first = {"pretrained_checkpoint": base_model(plain, old=False), "load": None}
+    train = {"train_iters": 5}
+    given = options("dp", (*held_jobs.holds(3), "barrier:4", "kill:0:4"), train=train, checkpoint=first | writer)
+    job = pretrain(given | {"lora": True})
+    held_jobs.wait_before(job, 3)
+    assert not (job.home / "checkpoints").exists()
+    held_jobs.release(job, 3)
+    assert job.wait_end(DEADLINE_S) == 0, job.output()[-6000:]
+    assert resumed_from(job)[1] >= 1
+    assert resume_results(job) == ["verified"]
+    assert (job.home / "checkpoints/.perdure-training.json").exists()
+    assert not lines(job, "checkpoint daemon")
+    assert weights(job) == weights(plain(options(train=train, checkpoint=first | {"save": None}) | {"lora": True}))
+
+
 @release
-def test_a_tested_kind_needs_no_setting_also_with_the_launchers_directory(pretrain, tmp_path):
+def test_they_need_no_setting_also_with_the_launchers_directory(pretrain, tmp_path):
     given = options("dp", ("kill:0:2",), train={"train_iters": 3}, checkpoint=RARE)
     job = run(pretrain, given, nproc=1, save=tmp_path / "launchers")
     assert resumed_from(job) == [0, 1]

@@ -82,3 +82,15 @@ def test_a_continued_mlflow_run_gets_only_its_new_parameters(monkeypatch):
     for run, key in [("continued", "began"), ("continued", "rate"), ("new", "began")]:
         assert trackers._log_parameter(None, log_param, "client", run, key, value=5) == 5
     assert logged == [("continued", "rate"), ("new", "began")]
+
+
+def test_the_values_follow_to_a_lazy_save_once_a_checkpoint_has_created_it(tmp_path, monkeypatch):
+    save = tmp_path / "save"
+    first = record(save, 1, lazy_save=True)
+    first.put("run", "first")
+    assert not first.copy_to_lazy_save()
+    assert not save.exists()
+    save.mkdir()
+    assert record(save, 1, resume=RESUME, lazy_save=True).get("run") == "first"
+    monkeypatch.setenv("PERDURE_RUN_DIR", str(tmp_path / "another"))
+    assert record(save, 2, job="next", resume=RESUME).get("run") == "first"

@@ -241,6 +241,8 @@ def _seed_of(state: list[int]) -> int:
 
 def _path(enter: Enter) -> Location | None:
     save = enter.settings.save
+    if enter.settings.lazy_save:
+        return _in_run_directory(enter)
     if save is not None:
         return rank_file(location_of(save), INITIAL_RANDOM, enter.function, enter.rank)
     if enter.settings.non_persistent_local_ckpt_dir is None:

@@ -51,7 +51,7 @@ from .operator_settings import OPERATOR
 
 REMEMBERED_SETTINGS = 16
 """How many different settings the job recognizes. A script may call `perdure.configure` several times."""
-WITH_SAVE = frozenset({SAVE, "save_interval", "most_recent_k", "on_busy"})
+WITH_SAVE = frozenset({SAVE, "save_interval", "most_recent_k", "on_busy", "lazy_save"})
 """The settings that are accepted or declined together with an optional `save`."""
 
 
@@ -199,13 +199,15 @@ def _resolve_optional_save(
     if OPTIONAL_SAVE not in asked:
         return asked
     if STANDBY_SAVE in asked and save is None and not _has_use_for_save(job, asked, launchers):
-        return {name: value for name, value in asked.items() if name != SAVE}
+        return {name: value for name, value in asked.items() if name not in (SAVE, "lazy_save")}
     if save is None and SAVE in asked and (SAVE in launchers or has_begun):
         late = "the first round began before the script set save (see --no-plain)"
         _decline_optional_save(job, "the launcher has turned save off" if SAVE in launchers else late)
     script.has_optional_save = SAVE in asked and SAVE not in launchers and not script.is_save_declined
     has_save = script.has_optional_save or (SAVE in launchers and save is not None)
     dropped = WITH_SAVE.intersection(launchers) if has_save else WITH_SAVE
+    if SAVE in launchers:  # the checkpoint daemons have created that directory before the script started
+        dropped |= {"lazy_save"}
     return {name: value for name, value in asked.items() if name not in dropped}
 
 

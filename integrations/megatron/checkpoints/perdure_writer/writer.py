@@ -149,7 +149,7 @@ class PerdureWriter:
     def _delegate(self, why: str) -> None:
         self._source = None
         self._cycle.abandon_update()
-        self._standbys.take_over(describe_delegation(self._framework, why), is_foreseen=False)
+        self._standbys.take_over(describe_delegation(self._framework, why))
         declare_limits(self._round, self._config, {}, saves_itself=True)
         self._framework.start_workers()
 

@@ -1,4 +1,8 @@
-"""Decides which jobs with Megatron's writer keep standby checkpoints, and whether a round may resume from one."""
+"""Decides which jobs with Megatron's writer keep standby checkpoints, and whether a round may resume from one.
+
+Only a known obstacle rules them out. A list of tested options would protect no job: each round tries the save before it
+relies on it (`saving.py`), and a load that fails falls back to Megatron's checkpoint.
+"""
 
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -12,7 +16,7 @@ from ...protocols import CheckpointOptions, Config
 from ..directory import read_origin, tracked_step, tracker_digest
 from ..origin import PACKED, Origin, is_evaluation
 from ..state_layout import layout_of
-from ..writer_choice import REQUIRED, TESTED, has_foreign_manager, other_value
+from ..writer_choice import REQUIRED, has_foreign_manager, other_value
 
 PACKED_FORMAT = 1
 PACKED_FORMAT_WITH_LOADER = 2
@@ -24,21 +28,8 @@ NEEDED = {
     for name in ("ddp.use_megatron_fsdp", "dist.use_torch_fsdp2", "checkpoint.ckpt_format", "train.freeze_all_layers")
 }
 """With other values, Megatron's local save or its load lacks a part of the state."""
-STATELESS_LOADER = {name: REQUIRED[name] for name in ("dataset.dataloader_type", "dataset.dataloader_save")}
-"""With these values, the position in the data follows from the step."""
-HARMLESS = (
-    *("checkpoint.save_retain_interval", "checkpoint.dist_ckpt_optim_fully_reshardable"),
-    *("model.moe_mlp_glu_interleave_size", "model.fp16", "model.bf16"),
-)
-"""The options that matter only to perdure's writer."""
-RESUMED: dict[str, tuple[object, ...]] = {
-    **{name: values for name, values in (REQUIRED | TESTED).items() if name not in HARMLESS},
-    "model.cuda_graph_impl": (None, "none", "full_iteration"),
-    "optimizer.optimizer": ("adam", "dist_muon"),
-    # A round has one candidate of perdure, so a standby checkpoint that it declines would hide Megatron's local ones.
-    "checkpoint.non_persistent_ckpt_type": (None,),
-}
-"""The values with which a job has resumed exactly from such a checkpoint. Other values need `standby_interval`."""
+STATELESS_LOADER = {"dataset.dataloader_save": REQUIRED["dataset.dataloader_save"]}
+"""With other values, Megatron's durable save also writes the state of the data loader."""
 
 
 @dataclass(frozen=True)
@@ -46,20 +37,17 @@ class StandbySupport:
     """Whether a job can keep standby checkpoints beside those of Megatron's writer.
 
     obstacle: why it cannot.
-    needs_request: it keeps them only if the user asks for them.
+    needs_request: the script has turned its saves off, so it keeps them only if the user asks for them.
     """
 
     obstacle: str | None = None
     needs_request: bool = False
 
 
-def standby_support(
-    config: Config, *, callback: str | None = None, is_tested: bool = True, restores_loader: bool = False
-) -> StandbySupport:
+def standby_support(config: Config, *, callback: str | None = None, restores_loader: bool = False) -> StandbySupport:
     """Judge a configuration.
 
     callback: the name of the script's own code for saves, if it has any.
-    is_tested: False for an untested version or setup that the options do not show.
     restores_loader: see `Framework.restores_loader`.
     """
     checkpoint = config.checkpoint
@@ -75,10 +63,7 @@ def standby_support(
         return StandbySupport(f"they need a directory instead of {checkpoint.save}")
     if is_evaluation(config):
         return StandbySupport("the job does not train")
-    model = getattr(config, "model", None)
-    has_16_bits = getattr(model, "bf16", True) or getattr(model, "fp16", False)
-    is_default = is_tested and has_16_bits and checkpoint.save_interval != 0 and not other_value(config, RESUMED)
-    return StandbySupport(needs_request=not is_default)
+    return StandbySupport(needs_request=checkpoint.save_interval == 0)
 
 
 def has_external_loader(config: Config) -> bool:
@@ -88,7 +73,7 @@ def has_external_loader(config: Config) -> bool:
 def starts_elsewhere(checkpoint: CheckpointOptions) -> bool:
     """Whether the job loads its weights only from another directory than `save`.
 
-    A batch script may choose that by whether `save` exists, so perdure must not create it unasked.
+    A batch script may choose that by whether `save` exists, so only a checkpoint may create it (`lazy_save`).
     """
     has_source = checkpoint.load or checkpoint.pretrained_checkpoint
     return bool(has_source) and not is_same_directory(checkpoint.load, checkpoint.save)

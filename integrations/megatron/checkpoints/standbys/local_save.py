@@ -108,17 +108,15 @@ def find_unsaved(framework: Framework, loop: LoopArguments) -> str | None:
 
 
 def _find_unsaved_loader(framework: Framework, iterator: Any) -> str | None:
+    """A loader without a state is no obstacle, because it resumes from every checkpoint in the same way."""
     iterators: list[Any] = [iterator]
     if isinstance(iterators[0], list):  # each virtual stage has its own
         iterators = iterator
-    if not framework.restores_loader:
-        has_state = any(hasattr(getattr(each, "iterable", None), "save_state") for each in iterators)
-        return "the data loader has a state of its own" if has_state else None
-    if iterator is None or stateful_loader(iterator) is not None:
+    if framework.restores_loader:  # a local save has all that the framework's own save has
         return None
-    if iterators is iterator:
-        return f"{framework.name} does not save the external loaders of virtual pipeline stages"
-    return "the external data loader lacks save_state or restore_state"
+    if any(hasattr(getattr(each, "iterable", None), "save_state") for each in iterators):
+        return f"the data loader has a state that {framework.name} does not restore"
+    return None
 
 
 # ---- the trial ----------------------------------------------------------------------------------------------------

@@ -29,14 +29,7 @@ from ..framework import Framework
 from ..megatron_writer.save_record import SaveRecord
 from ..origin import ORIGIN, Origin
 from ..writer_choice import other_value
-from .eligibility import (
-    StandbySupport,
-    awaits_commit,
-    copies_whole_state,
-    packed_layout,
-    standby_support,
-    starts_elsewhere,
-)
+from .eligibility import StandbySupport, awaits_commit, copies_whole_state, packed_layout, standby_support
 from .local_save import LoopArguments, find_unsaved, gather_weights, has_updated, run_local_save, try_local_save
 from .packing import PACKING_INTERNALS, Packer
 
@@ -78,30 +71,22 @@ class MegatronStandbys:
         self._trial_distance = 1
         self.patches = Patches()
         self._has_garbage = False
-        self._awaits_loader = False
-        """Whether the advice for a round without them depends on a loader that does not exist yet."""
 
     # ---- whether the round has any --------------------------------------------------------------------------------
 
-    def take_over(self, cause: str, *, is_foreseen: bool = True) -> None:
+    def take_over(self, cause: str) -> None:
         """Note that Megatron writes the round's checkpoints, and report what a fault costs. All ranks call this.
 
         cause: the reason, for the log.
-        is_foreseen: the options have shown that, rather than something unusual in the model or in Megatron.
         """
         round = self._round
         self._cause = cause
         if round.settings.save is not None:
             checkpointer_of(round).saver.pipeline.is_untracked = True
-        if self._support.obstacle is None and self._framework.restores_loader and not self._is_requested:
-            self._awaits_loader = True
-            self._report_risk(advice=None)
-            return
-        if not self._passes(StandbySupport(self._support.obstacle, self._support.needs_request or not is_foreseen)):
-            return
         is_turned_off = round.settings.standby_interval is None or round.settings.rescue == "off"
-        leaves_save_alone = round.settings.save is None and starts_elsewhere(self._framework.config.checkpoint)
-        if not self._is_requested and (is_turned_off or leaves_save_alone):
+        if self._support.obstacle is not None:
+            self._refuse(self._support.obstacle)
+        elif (is_turned_off or self._support.needs_request) and not self._is_requested:
             self._turn_off("to lose less, add --standby-interval auto")
         elif round.settings.save is None:
             self._refuse("perdure has no directory for them")
@@ -110,15 +95,10 @@ class MegatronStandbys:
         else:
             self.is_on = True
             # The risk has the cause too, but follows only after the first steps.
-            if round.rank == 0 and self.are_expected:
+            if round.rank == 0:
                 report_detail(f"standby checkpoints use Megatron's local save, because {cause}")
             risk_of(round).expect_boundaries()
             self._report_risk(advice=None)
-
-    @property
-    def are_expected(self) -> bool:
-        """Whether the log may announce them before the loader is built. An external one may lack a state."""
-        return self.is_on and not self._framework.restores_loader
 
     @property
     def _is_requested(self) -> bool:
@@ -127,16 +107,6 @@ class MegatronStandbys:
     @property
     def _has_given_interval(self) -> bool:
         return is_given(self._round, "standby_interval") and self._round.settings.standby_interval is not None
-
-    def _passes(self, support: StandbySupport) -> bool:
-        """Return whether `support` allows standby checkpoints in this job. If not, turn them off."""
-        if support.obstacle is not None:
-            self._refuse(support.obstacle)
-            return False
-        if support.needs_request and not self._is_requested:
-            self._turn_off("to lose less, add --standby-interval auto")
-            return False
-        return True
 
     def _refuse(self, why: str, *, has_failed: bool = False) -> None:
         round = self._round
@@ -161,7 +131,7 @@ class MegatronStandbys:
     def _report_risk(self, advice: str | None) -> None:
         checkpoint = self._framework.config.checkpoint
         risk = risk_of(self._round)
-        risk.has_framework_standbys = self.is_on or self._awaits_loader  # this holds the line on the risk back
+        risk.has_framework_standbys = self.is_on  # this holds the line on the risk back
         risk.note_advice(advice)
         has_local_tier = isinstance(self._round.settings.non_persistent_save_interval, int)
         risk.note_own_checkpoints(self._cause, steps=checkpoint.save_interval or None, has_local_tier=has_local_tier)
@@ -180,9 +150,6 @@ class MegatronStandbys:
 
     def protect_step(self, step: int, loop: LoopArguments, *, is_last: bool) -> None:
         """Save an automatic local checkpoint or stage a standby checkpoint, if one is due."""
-        if self._awaits_loader:
-            self._awaits_loader = False
-            self._passes(StandbySupport(first_of_any_rank(find_unsaved(self._framework, loop)), needs_request=True))
         if self.is_on and not is_last:
             self._leave_room_for_megatron()
             self._protect_step(step, loop)
@@ -250,7 +217,8 @@ class MegatronStandbys:
         """Run the trial once the optimizer has its state. Each collective here gives all ranks the same result."""
         config = self._framework.config
         support = standby_support(config, restores_loader=self._framework.restores_loader)
-        if not self._passes(support):  # the configuration is final only now
+        if support.obstacle is not None:  # the configuration is final only now
+            self._refuse(support.obstacle)
             return
         if unsaved := first_of_any_rank(find_unsaved(self._framework, loop)):
             self._refuse(unsaved)
