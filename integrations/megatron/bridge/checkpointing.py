@@ -34,7 +34,6 @@ from ..checkpoints.perdure_writer.saved_state import WrittenState
 from ..checkpoints.perdure_writer.version_checks import (
     CHECKPOINTING,
     bridge_release,
-    bridge_version,
     is_tested_version,
     unknown_interface,
     unknown_option,
@@ -44,17 +43,15 @@ from ..checkpoints.resume.loading import WITHOUT_FILES
 from ..checkpoints.round_setup import CallCheckpoints, RoundCheckpoints
 from ..checkpoints.standbys.eligibility import StandbySupport, has_external_loader, standby_support
 from ..checkpoints.standbys.local_save import stateful_loader
-from ..checkpoints.writer_choice import BRIDGES_MANAGER, MANAGER, REQUIRED, TESTED, WriterChoice, objection_to_default
+from ..checkpoints.writer_choice import MANAGER, REQUIRED, TESTED, WriterChoice, objection_to_default
 from ..protocols import BridgeGlobals, Config, SaveQueue, TrainContext
-from ..tested_versions import BRIDGES, BRIDGES_WITH_WRITER, RELEASES
+from ..tested_versions import BRIDGES, BRIDGES_WITH_WRITER
 from .energon import correct_early_states
 from .state import STATE_SEAMS, BridgeState
 
 TRAIN = "megatron.bridge.training.train"
 SETUP = "megatron.bridge.training.setup"
 LOAD_LOADER = "maybe_load_dataloader_state"
-STANDBY_VERSIONS = [release.bridge for release in RELEASES if release.has_default_standbys]
-"""The versions that have resumed exactly from the state of their own local save."""
 IMPORTERS = ("megatron", "__main__")
 LOGGERS = ("wandb_utils", "mlflow_utils", "comet_utils")
 CHECKPOINT_INTERNALS = Internals(
@@ -106,14 +103,8 @@ def checkpoints_of(config: Config, callbacks: Any) -> CallCheckpoints:
 
 
 def _standby_support(config: Config, callbacks: Any) -> StandbySupport:
-    has_opted_out = getattr(config.checkpoint, "custom_manager_class", None) == BRIDGES_MANAGER
-    is_tested = bridge_version() in STANDBY_VERSIONS and not has_opted_out and config.peft is None
-    return standby_support(
-        _with_precision(config),
-        callback=_save_callback(callbacks),
-        is_tested=is_tested,
-        restores_loader=_restores_loader(config),
-    )
+    callback = _save_callback(callbacks)
+    return standby_support(config, callback=callback, restores_loader=_restores_loader(config))
 
 
 def _restores_loader(config: Any) -> bool:

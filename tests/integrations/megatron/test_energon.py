@@ -116,20 +116,11 @@ def test_a_local_checkpoint_without_the_loaders_state_is_not_used(pretrain, asse
     assert_like_plain(job, nproc=2, steps=8, replicas=2)
 
 
-@pytest.mark.parametrize(
-    ("hides_state", "settings", "advice"),
-    [
-        (False, {}, "add --standby-interval auto"),
-        pytest.param(True, {}, "lacks save_state or restore_state", marks=release),
-        pytest.param(True, {"replication": 1, "nodes": ("n0", "n1")}, "lacks save_state", marks=release),
-    ],
-)
-def test_without_a_request_or_a_state_there_are_no_standby_checkpoints(pretrain, hides_state, settings, advice):
-    replicas = len(settings.get("nodes", ["n0"]))
-    given = energon_options("dp", ["raise:0:3"], steps=3, replicas=replicas, dataset={"hides_state": hides_state})
-    job = run(pretrain, given, **settings)
-    assert resumed_from(job) == [0, 0]
-    assert logged(job, "at_risk")[0] == Mentions(advice)
+@pytest.mark.parametrize("hides_state", [False, pytest.param(True, marks=release)])
+def test_standby_checkpoints_need_no_setting(pretrain, assert_like_plain, hides_state):
+    job = run(pretrain, energon_options("dp", ["raise:0:2"], steps=3, dataset={"hides_state": hides_state}))
+    assert resumed_from(job) == [0, 1]
+    assert_like_plain(job, steps=3)
 
 
 @release

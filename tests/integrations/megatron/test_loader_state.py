@@ -59,9 +59,10 @@ def test_the_launcher_may_set_save_after_the_script_is_judged(monkeypatch):
     assert checkpointing._restores_loader(config_with(save=None))
 
 
-def test_such_a_job_gets_standby_checkpoints_on_request():
-    assert eligibility.standby_support(config_with(), restores_loader=True) == eligibility.StandbySupport(None, True)
-    assert eligibility.standby_support(config_with()).obstacle == Mentions("external")
+def test_only_a_state_that_the_framework_does_not_restore_rules_standby_checkpoints_out():
+    assert eligibility.standby_support(config_with(), restores_loader=True) == eligibility.StandbySupport()
+    assert eligibility.standby_support(config_with()) == eligibility.StandbySupport()
+    assert eligibility.standby_support(config_with(dataloader_save="/state")).obstacle == Mentions("dataloader_save")
 
 
 def test_only_a_state_with_a_loader_has_the_second_format(monkeypatch):
@@ -77,10 +78,9 @@ def test_only_a_state_with_a_loader_has_the_second_format(monkeypatch):
     [
         (True, SimpleNamespace(iterable=Loader()), None),
         (True, None, None),
-        (True, SimpleNamespace(iterable=iter([])), Mentions("restore_state")),
-        (True, SimpleNamespace(iterable=SimpleNamespace(save_state=None)), Mentions("restore_state")),
-        (True, [SimpleNamespace(iterable=Loader())], Mentions("virtual")),
-        (False, SimpleNamespace(iterable=Loader()), Mentions("state of its own")),
+        (True, SimpleNamespace(iterable=iter([])), None),
+        (False, SimpleNamespace(iterable=Loader()), Mentions("does not restore")),
+        (False, [SimpleNamespace(iterable=Loader())], Mentions("does not restore")),
         (False, SimpleNamespace(iterable=iter([])), None),
     ],
 )
