@@ -22,7 +22,7 @@ class Crowd:
         self.job = Job()
         self.now = 0.0
         self.directed: list[SendDirective] = []
-        self.settings = settings or Settings()
+        self.settings = settings or Settings(min_world_size=1)
         self.agents = [AgentName(f"n{number:04}") for number in range(agents)]
         self.states: dict[AgentName, tuple[SlotState, ...]] = {
             name: tuple(SlotState(slot_name(name, index), index, 1, SlotPhase.STARTING) for index in range(per_agent))

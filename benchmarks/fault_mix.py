@@ -123,7 +123,6 @@ def run_column(layout: str, settings: str, options: argparse.Namespace) -> Colum
         f"--nnodes={nodes}",
         f"--nproc={nproc}",
         f"--active-world-size={world_size}",
-        f"--min-world-size={world_size}",
         f"--soft-timeout={options.timeout}",
         f"--heartbeat-timeout={options.timeout}",
         f"--heartbeat-interval={options.timeout / 5}",

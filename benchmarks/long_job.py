@@ -52,6 +52,7 @@ SETTINGS = Settings(
     non_persistent_local_ckpt_dir="/local",
     non_persistent_save_interval=1,
     replication=1,
+    min_world_size=1,
 )
 
 

@@ -79,7 +79,7 @@ def project(job: Job, options: argparse.Namespace) -> Iterator[None]:
 def spare_node(job: Job, options: argparse.Namespace) -> Iterator[None]:
     nodes = RANKS + 1
     launcher = [*PERDURE, "run", "--job=spare", "--run-dir=run", f"--nnodes={nodes}", "--nproc=1", *README_FLAGS]
-    launcher += [f"--active-world-size={RANKS}", f"--min-world-size={RANKS}"]
+    launcher += [f"--active-world-size={RANKS}"]
     trainer = [str(PEERS / "recovery_torch.py"), "--sharded", f"--state-mb={options.state_mb}"]
     with slow_storage(options.storage_mb_per_s * 10**6) as storage:
         (job.folder / "save").symlink_to(storage)

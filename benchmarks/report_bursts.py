@@ -46,7 +46,7 @@ Storm = Iterator[tuple[Crowd, list[Event]]]
 
 
 def running(agents: int, **settings: Any) -> Crowd:
-    crowd = Crowd(agents, PER_AGENT, Settings(**settings))
+    crowd = Crowd(agents, PER_AGENT, Settings(**{"min_world_size": 1} | settings))
     crowd.join()
     crowd.take([*inventories(crowd), *crowd.change(phase=SlotPhase.AT_BARRIER, port=9000)])
     crowd.take(crowd.enter())

@@ -102,6 +102,8 @@ def perdure(scenario: Scenario, respawn: bool = True, worker: str = "perdure_wor
             "--granularity=rank",
             "--respawn" if respawn else "--no-respawn",
         ]
+        if not respawn:
+            options.append("--min-world-size=1")
         if scenario.profile == "fast" and scenario.fault == "hang":
             options += ["--soft-timeout=1", "--hard-timeout=3"]  # a hang is detected only after the timeout
         command = [sys.executable, str(PEERS / worker), *scenario.workload_arguments(job)]

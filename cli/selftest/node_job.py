@@ -90,7 +90,7 @@ def _common_options(run_dir: Path, place: NodePlace) -> dict[str, object]:
 
 def _default_job_options(case: SelftestCase, world_size: int) -> dict[str, object]:
     # The job ends before its first periodic checkpoint, so only a rescue or a standby checkpoint can keep its steps.
-    options: dict[str, object] = {"framework": LOOP, "save-interval": 500, "min-world-size": world_size}
+    options: dict[str, object] = {"framework": LOOP, "save-interval": 500}
     if not case.has_replicas(world_size):
         options["standby-interval"] = STANDBY_INTERVAL
     return options

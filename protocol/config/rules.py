@@ -83,7 +83,7 @@ def size_violations(settings: Settings, ranks: int) -> list[Violation]:
     found: list[Violation] = []
     for name in ("active_world_size", "min_world_size", "world_size_multiple_of"):
         value = getattr(settings, name)
-        if value is not None and value > ranks:
+        if isinstance(value, int) and value > ranks:
             fix = f"lower {name} to {ranks} or less, or start more ranks"
             found.append(Violation((name,), f"{name} must not exceed the number of ranks, which is {ranks}", fix))
     return [cite(violation, settings, NOWHERE) for violation in found]
@@ -154,7 +154,7 @@ def world_violations(settings: Settings) -> Iterator[Violation]:
             yield Violation((name, "world_size_divisor_of"), rule, f"change {name}, or the global batch size")
     if active is None:
         return
-    if active < least:
+    if least != "auto" and active < least:
         rule = "min_world_size <= active_world_size: at most active_world_size ranks train"
         fix = f"lower min_world_size to {active} or less, or raise active_world_size to {least} or more"
         yield Violation(("min_world_size", "active_world_size"), rule, fix)

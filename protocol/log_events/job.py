@@ -88,7 +88,7 @@ class StartedOverEvent(LogEvent, tag="starts_over", frozen=True):
 class SmallerWorldEvent(LogEvent, tag="smaller_world", frozen=True, kw_only=True):
     """A round has fewer ranks than the job was started for, so its global batch may be smaller.
 
-    Action: To forbid this, pass `--nnodes=N` or raise `min_world_size`.
+    Action: To forbid this, set `min_world_size` to the full size.
     """
 
     world_size: int

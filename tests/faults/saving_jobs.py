@@ -9,7 +9,13 @@ from .harness import PERDURE, Event, Job
 
 INTERVAL = 10
 SOURCE = "from saving_kit import train_and_save\n"
-KIT: dict[str, object] = {"nproc": 2, "save_interval": INTERVAL, "on_busy": "wait", "respawn": False}
+KIT: dict[str, object] = {
+    "nproc": 2,
+    "save_interval": INTERVAL,
+    "on_busy": "wait",
+    "respawn": False,
+    "min_world_size": 1,
+}
 """Respawn is off because most of these jobs lose no rank, which saves importing torch for a replacement."""
 QUIET = {"PYTHONWARNINGS": "ignore", "RES_OPTIONS": "use-vc"}
 LONG_S = 180.0

@@ -191,7 +191,7 @@ def test_the_manuals_job_has_replication_and_a_spare_node(reported: dict[str, li
     batch, started = reported["manual"]
     assert "perdure run --nproc 8 " in started
     assert "#SBATCH --nodes=17" in batch.splitlines()
-    for variable in ("REPLICATION=1", "ACTIVE_WORLD_SIZE=128", "MIN_WORLD_SIZE=128"):
+    for variable in ("REPLICATION=1", "ACTIVE_WORLD_SIZE=128"):
         assert f"export PERDURE_{variable}\n" in batch
 
 

@@ -32,6 +32,7 @@ def draw_world(seed: int, *, plain: bool = False, tracing: bool = False) -> Worl
         max_iterations=chance.choice((None, None, None, 3, 8)),
         max_rank_faults=chance.choice((None, None, None, 4)),
         termination_grace_time=chance.choice((0.5, 0.5, 3.0, 12.0)),
+        min_world_size="auto" if world_seed % 5 == 4 else 1,
         **({} if plain else draw_checkpoints(world_seed)),
     )
     functions = chance.choice((1, 1, 2))
@@ -115,6 +116,7 @@ def operate(world: World, rank: SimRank) -> None:
     if controller.up and controller.finished is None:
         action = chance.choice((Action.DRAIN, Action.RELOAD, Action.GROW))
         target = chance.choice((rank.agent.node, "0")) if action is Action.DRAIN else ""
+        world.has_asked_for_drain |= action is Action.DRAIN
         world.clock.say("owner", f"{action.value} {target}")
         controller.decide(OperatorAsked(OperatorRequest(f"{chance.random()}", action, "ada", target)))
 

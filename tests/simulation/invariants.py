@@ -58,7 +58,10 @@ def check_plan(world: World) -> None:
     if world.storage is not None:
         world.storage.check_resume()
     settings = world.settings
-    assert settings.min_world_size <= round.size, f"a world of {round.size}"
+    least = settings.min_world_size
+    if least == "auto":
+        least = 1 if world.has_asked_for_drain else settings.active_world_size or world.launched_size
+    assert least <= round.size, f"a world of {round.size}"
     assert round.size % settings.world_size_multiple_of == 0, f"a world of {round.size}"
     assert round.size <= (settings.active_world_size or round.size)
 

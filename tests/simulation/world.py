@@ -38,8 +38,9 @@ SETTINGS = Settings(
     termination_grace_time=0.5,
     preempt_time=6.0,
     last_call_wait=0.5,
+    min_world_size=1,
 )
-"""Short timeouts with the same proportions as the defaults."""
+"""Short timeouts with the same proportions as the defaults, for a job that may shrink."""
 
 
 class World:
@@ -67,6 +68,8 @@ class World:
     ) -> None:
         self.clock = Clockwork(seed, tracing=tracing)
         self.settings = settings
+        self.launched_size = sum(layout)
+        self.has_asked_for_drain = False
         self.expected = len(layout)
         self.functions = functions
         self.plain = plain

@@ -35,7 +35,7 @@ from .harness import (
 )
 
 NODES = ("n0", "n1", "n2", "n3")
-IN_PLACE = {"respawn": "false", "granularity": "rank"}
+IN_PLACE = {"respawn": "false", "granularity": "rank", "min_world_size": 1}
 
 
 def test_a_job_runs_to_its_end(submit: Callable[..., SlurmJob]) -> None:
@@ -116,7 +116,6 @@ def test_a_generated_script_runs_the_validated_job(submit: Callable[..., SlurmJo
         "hard_timeout = 80 s",
         "respawn = false",
         "num_job_retries_on_failure = 0",
-        "min_world_size = 2",
     }
     assert "ignoring PERDURE_EXIT_INTERVAL" in job.output.read_text()
 

@@ -35,8 +35,7 @@ from ..state.job_state import JobState
 from ..state.phase import ENDING, JobPhase
 from ..state.roster import AgentRecord
 from ..state.round import RoundState
-from ..state.script import SCRIPT
-from . import first_step
+from . import first_step, sizing
 
 _PHASES: dict[JobPhase, Phase] = {
     JobPhase.FORMING: Phase.HOLD,
@@ -385,8 +384,5 @@ def _has_nothing_to_finish(job: JobState) -> bool:
 
 def _is_elastic(job: JobState) -> bool:
     """Whether the user has asked for a world that may be smaller than the full one."""
-    source = job.sources.get("min_world_size")
-    least = job.settings.min_world_size
-    if source == SCRIPT and least == job.script.asked.get("active_world_size"):
-        return False  # the script has asked for a fixed size, even if the launcher has raised that
-    return source is not None and least < job.full_size
+    least = sizing.given_minimum(job)
+    return "min_world_size" in job.sources and least is not None and least < job.full_size

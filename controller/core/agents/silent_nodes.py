@@ -168,7 +168,7 @@ def _can_go_on(job: JobState, *, without: Collection[AgentRecord] = (), counting
     slots += [record for agent in counting if agent.lost for record in agent.slots.values() if not record.suspect]
     usable = count_usable(slots, settings.segment_size)
     try:
-        world_size(usable, sizing.largest(job) or None, settings.min_world_size, *job.script.size_rules(settings))
+        world_size(usable, sizing.largest(job) or None, sizing.smallest(job), *job.script.size_rules(settings))
     except CannotPlace:
         return False
     return True
@@ -215,7 +215,7 @@ def _note_unreached(job: JobState, wait: SilenceWait) -> None:
 def _has_enough_slots(job: JobState, wait: SilenceWait) -> bool:
     # Hundreds of agents may return one by one, so a count comes before the scan of all slots.
     missing_count = sum(len(agent.slots) for agent in wait.missing if not agent.lost)
-    if job.roster.not_lost() - missing_count < job.settings.min_world_size:
+    if job.roster.not_lost() - missing_count < sizing.smallest(job):
         return False
     return _can_go_on(job, without=wait.missing)
 

@@ -1,12 +1,16 @@
-"""Derives the allowed world sizes from `--nnodes`, and reports every world that is smaller than the full one.
+"""Derives the allowed world sizes, and reports every world that is smaller than the full one.
 
 Rules:
-1. `--nnodes=N` means N, as in torchrun: the ranks of all N nodes train, or `active_world_size` of them. With
-   `--nnodes=MIN:MAX`, the ranks of any MIN nodes are enough. An explicit `min_world_size` takes precedence.
-   Nodes beyond N or MAX are hot spares.
-2. The controller derives this from the agents' Hellos, because it may have been started without the option, and
+1. A smaller world may have a smaller global batch. So by default, no round is smaller than the one before it, and the
+   first round needs the ranks of all launched nodes, or `active_world_size` of them. Only `perdure drain` lowers that
+   size, and a job that grows raises it.
+2. A script that is made for other sizes may shrink to one rank: a loop with `keep_global_batch=True`, or a function in
+   `inprocess.Wrapper`.
+3. With `--nnodes=MIN:MAX`, the ranks of any MIN nodes are enough. Nodes beyond N or MAX are hot spares.
+4. An explicit `min_world_size` takes precedence over all of these.
+5. The controller derives the sizes from the agents' Hellos, because it may have been started without `--nnodes`, and
    because nodes may have different numbers of ranks.
-3. A smaller world may have a smaller global batch. It is therefore a warning, and the job's last line mentions it.
+6. A smaller world is a warning, and the job's last line mentions it.
 """
 
 from collections.abc import Mapping
@@ -14,9 +18,12 @@ from collections.abc import Mapping
 from msgspec.structs import replace
 
 from ....protocol.config.knobs import OFF
+from ....protocol.control.script_requests import RESIZABLE
 from ....protocol.log_events.job import SmallerWorldEvent
 from ....protocol.messages.controller_agent import Hello
 from ....protocol.settings import Settings
+from ..policies.placement.placement import CannotPlace, world_size
+from ..policies.placement.segments import count_usable
 from ..state.job_state import JobState
 from ..state.phase import JobPhase, Timer
 
@@ -28,7 +35,7 @@ LAST_CALL_S = 30.0
 
 
 def agent_joined(job: JobState, hello: Hello) -> None:
-    """Update the job's sizes. The full and the minimum size are fixed once the first round is planned."""
+    """Update the job's sizes. Once the first round is planned, a new agent can only raise the largest one."""
     if hello.min_agents:  # nodes may differ, so every node counts as the largest one
         job.max_size = max(job.max_size, hello.expected * len(hello.slots))
     if job.phase is not JobPhase.FORMING:
@@ -40,17 +47,45 @@ def agent_joined(job: JobState, hello: Hello) -> None:
     agents = max(job.expected, hello.expected, present)
     job.full_size = _allowed(settings, ranks * agents // present)  # missing agents count as average
     job.full_size = min(job.full_size, largest(job) or job.full_size)
-    if not hello.min_agents:
-        return
-    # `--nnodes=N` needs the ranks of all nodes. With `MIN:MAX`, any MIN nodes must do, even the smallest.
-    if hello.min_agents >= hello.expected:
-        least = ranks * hello.min_agents // present
-    else:
-        least = hello.min_agents * len(hello.slots)
-        if "min_world_size" in job.sources:
-            least = min(least, settings.min_world_size)
+    job.fixed_size = ranks * max(job.expected, hello.expected, 1) // present
+    if 0 < hello.min_agents < hello.expected:
+        least = hello.min_agents * len(hello.slots)  # any MIN nodes must do, even the smallest
+        least = min(least, given_minimum(job) or least)
+        _derive(job, "min_world_size", max(_allowed(settings, least), 1))
         _derive(job, "elastic_wait", LAST_CALL_S)
-    _derive(job, "min_world_size", max(_allowed(settings, least), 1))
+
+
+def discount_partial_segments(job: JobState) -> None:
+    """Let the first round do without the slots that fill no segment, provided that no launched node is missing."""
+    slots = [record for record in job.roster.slots() if not record.agent.lost]
+    if len(slots) >= job.fixed_size:
+        job.fixed_size = min(job.fixed_size, count_usable(slots, job.settings.segment_size))
+
+
+def given_minimum(job: JobState) -> int | None:
+    """Return the `min_world_size` of the user, the script or a range of nodes, or None if the default applies."""
+    least = job.settings.min_world_size
+    return None if least == "auto" else least
+
+
+def smallest(job: JobState) -> int:
+    """Return the smallest world size that the next round may have."""
+    if least := given_minimum(job):
+        return least
+    if _resizing_feature(job):
+        return 1
+    try:
+        # The script's rules may leave some of the ranks unused, and may change from one function to the next.
+        return world_size(job.fixed_size, largest(job), 1, *job.script.size_rules(job.settings))
+    except CannotPlace:
+        return max(job.fixed_size, 1)
+
+
+def _resizing_feature(job: JobState) -> str:
+    """Name the feature with which the script has accepted other world sizes, or return an empty string."""
+    if job.script.phase.keeps_global_batch:
+        return "keep_global_batch=True"
+    return str(job.script.asked.get(RESIZABLE, ""))
 
 
 def largest(job: JobState) -> int | None:
@@ -59,7 +94,7 @@ def largest(job: JobState) -> int | None:
     if settings.active_world_size:
         return settings.active_world_size
     if job.max_size:
-        return max(job.max_size, settings.min_world_size)
+        return max(job.max_size, given_minimum(job) or 1)
     return None
 
 
@@ -86,7 +121,7 @@ def _allowed(settings: Settings, ranks: int) -> int:
 def _derive(job: JobState, name: str, value: float) -> None:
     """Set the setting `name`, unless the user has set it."""
     source = job.sources.get(name)
-    if source is None or (source == SOURCE and getattr(job.settings, name) != value):
+    if source in (None, SOURCE) or getattr(job.settings, name) == "auto":
         job.settings = replace(job.settings, **{name: value})
         job.sources = {**job.sources, name: SOURCE}
 
@@ -100,9 +135,10 @@ def with_derived(job: JobState, settings: Settings, sources: Mapping[str, str]) 
     return replace(settings, **kept), {**sources, **dict.fromkeys(kept, SOURCE)}
 
 
-def warn_if_smaller(job: JobState, size_before: int) -> None:
-    """Warn if the round that has just been planned is smaller than the full world, unless the last one was too."""
+def note_round(job: JobState, size_before: int) -> None:
+    """Record the size of the round that has just been planned, and warn if it has become smaller than the full one."""
     size = job.round.size
+    job.fixed_size = size
     job.full_size = max(_allowed(job.settings, job.full_size), size)
     full = _largest_possible(job, at_least=size)
     if size == full:
@@ -110,12 +146,22 @@ def warn_if_smaller(job: JobState, size_before: int) -> None:
     if job.smallest is None or size < job.smallest[0]:
         job.smallest = size, full
     if size != size_before:
-        allowed = f"min_world_size={job.settings.min_world_size} ({job.sources.get('min_world_size', 'default')})"
-        text = f"training on {size} of {full} ranks, which {allowed} allows"
-        if not job.script.asked.get("world_size_divisor_of"):  # a script with that rule has a fixed global batch
-            text += "; a global batch that depends on the world size is now smaller"
+        job.log(SmallerWorldEvent(_describe_smaller(job, size, full), "warning", world_size=size, full_size=full))
+
+
+def _describe_smaller(job: JobState, size: int, full: int) -> str:
+    permission = _resizing_feature(job)
+    if least := given_minimum(job):
+        permission = f"min_world_size={least} ({job.sources.get('min_world_size', 'default')})"
+    text = f"training on {size} of {full} ranks"
+    if permission:
+        text += f", which {permission} allows"
+    has_fixed_batch = job.script.phase.keeps_global_batch or job.script.asked.get("world_size_divisor_of")
+    if not has_fixed_batch:
+        text += "; a global batch that depends on the world size is now smaller"
+    if permission:
         text += f"; to end or requeue the job instead, start it with --min-world-size {full}, ideally with a spare node"
-        job.log(SmallerWorldEvent(text, "warning", world_size=size, full_size=full))
+    return text
 
 
 def _largest_possible(job: JobState, *, at_least: int) -> int:

@@ -4,7 +4,7 @@ from ....protocol.exit_codes import POLICY_CODES, ExitCode
 from ....protocol.faults import REFUSAL, UNWRITABLE_SAVE, ExpiredTimeout, FaultKind
 from ....protocol.log_events.blame import TracebackEvent
 from ....protocol.log_events.faults import RestartModeEvent
-from ..agents import intake, silent_nodes
+from ..agents import intake, silent_nodes, sizing
 from ..policies import round_summary
 from ..policies.diagnosis import debuggers, file_systems, hangs, learned_limits
 from ..policies.nodes import bad_ports, node_health, sit_outs, stalled_nodes
@@ -131,7 +131,7 @@ def _needs_exit_status(job: JobState, round: RoundState) -> bool:
     # With `respawn`, the next round waits for the dead process's successor. Without it, the world may shrink at once.
     needed = round.size
     if not job.settings.respawn:
-        needed = max(job.settings.min_world_size, job.settings.world_size_multiple_of)
+        needed = max(sizing.smallest(job), job.settings.world_size_multiple_of)
     # This runs after each report, so the counts come first, and the scans of all faults and slots last.
     if census.ready < needed or _may_exhaust_budget(job, round) or _has_deliberate_exit(round):
         return True

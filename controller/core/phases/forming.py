@@ -9,6 +9,7 @@ from ....protocol.host.text import counted
 from ....protocol.log_events.checkpoints import InventoryLateEvent
 from ....protocol.log_events.job import AllocationEvent, FormingLateEvent
 from ....protocol.training import home_of
+from ..agents import sizing
 from ..agents.intake import exit_status
 from ..agents.links import log_newcomers
 from ..policies.processes import preview
@@ -59,7 +60,7 @@ def start_after_elastic_wait(job: JobState) -> bool:
     # This removes a fired timer, so the wait starts again if too few ranks turn out to be ready below.
     has_waited = job.is_due(Timer.ENOUGH)
     ready = job.roster.census.ready
-    needed = max(job.settings.min_world_size, 1)
+    needed = sizing.smallest(job)
     if Timer.ENOUGH in job.timers or ready < needed or orders.committers(job):
         return False
     if job.keeps_saves:
@@ -170,6 +171,7 @@ def _begin(job: JobState) -> bool:
     if job.phase is not JobPhase.FORMING:  # the training belongs to another job
         return True
     leftovers.log_once(job)
+    sizing.discount_partial_segments(job)
     job.disarm(Timer.STOCK, Timer.FORMING, Timer.ENOUGH)
     # The wait for processes is over, so planning must not begin another one.
     job.arm(Timer.RESPAWN, 0.0)

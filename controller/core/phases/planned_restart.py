@@ -14,7 +14,7 @@ from collections.abc import Collection
 
 from ....protocol.log_events.checkpoints import LastCommitLateEvent
 from ....protocol.log_events.job import LeftEvent, PlannedEvent
-from ..agents import intake
+from ..agents import intake, sizing
 from ..policies.nodes import node_replacement, stragglers
 from ..policies.placement.placement import CannotPlace, world_size
 from ..policies.placement.segments import count_usable
@@ -38,19 +38,24 @@ def plan_restart(
     why: who requested the restart and for what, for the log.
     out: slots to exclude, with their whole nodes if `granularity` is `node`.
     dismisses: drain `out`, and end its processes when the next round starts. Otherwise `out` is only marked as slow.
+        A drain may shrink the job, unless a `min_world_size` or a range of nodes forbids that.
     renews: replace all processes before the next round.
     """
     out = _with_nodes(job, out)
     # If the training is over, that is the better reason, which `why_no_round` gives below.
     if job.round.is_unmodified_script and not why_over(job):
         return "the script runs without perdure's loop or --framework, so its ranks cannot restart without losing work"
-    if refusal := why_no_round(job) or _size_refusal(job, out):
+    least = sizing.smallest(job)
+    if dismisses:
+        least = sizing.given_minimum(job) or 1
+    if refusal := why_no_round(job) or _size_refusal(job, out, least):
         return refusal
     # Record only what this request changes, so that calling it off leaves earlier exclusions in place.
     if tentative := tentative_restart.make_tentative(job):
         tentative.drained += [record for record in out if dismisses and not record.dismissed]
         tentative.slow += [record for record in out if not dismisses and LeftOut.SLOW not in record.left_out]
     if dismisses:
+        job.fixed_size = min(job.fixed_size, _count_usable_without(job, out))
         _dismiss(job, out, why)
     else:
         for record in out:
@@ -71,7 +76,7 @@ def plan_eviction(job: JobState, why: str, out: Collection[SlotRecord]) -> str:
     may_wait = job.phase is JobPhase.FORMING or node_replacement.timeout_s(job) > 0
     if has_ranks and (refusal := why_no_round(job)):
         return refusal
-    if not may_wait and (refusal := _size_refusal(job, out)):
+    if not may_wait and (refusal := _size_refusal(job, out, sizing.smallest(job))):
         return refusal
     _dismiss(job, out, why)
     if has_ranks:
@@ -142,12 +147,12 @@ def why_no_round(job: JobState) -> str:
     return ""
 
 
-def _size_refusal(job: JobState, out: Collection[SlotRecord]) -> str:
+def _size_refusal(job: JobState, out: Collection[SlotRecord], least: int) -> str:
     settings = job.settings
     if not out:
         return ""
     try:
-        size_without(job, out)
+        _size_at_least(job, out, least)
     except CannotPlace as error:
         gone = wording.listing(sorted(record.slot for record in out))
         return f"{error}; without {gone} (granularity={settings.granularity}) the job would end"
@@ -156,11 +161,17 @@ def _size_refusal(job: JobState, out: Collection[SlotRecord]) -> str:
 
 def size_without(job: JobState, out: Collection[SlotRecord] = ()) -> int:
     """Return the next round's world size without `out`. Raises `CannotPlace` if too few ranks would remain."""
-    settings = job.settings
-    there = [record for record in job.roster.remaining(settings.granularity) if record not in out]
-    rules = job.script.size_rules(settings)
-    usable = count_usable(there, settings.segment_size)
-    return world_size(usable, settings.active_world_size, settings.min_world_size, *rules)
+    return _size_at_least(job, out, sizing.smallest(job))
+
+
+def _size_at_least(job: JobState, out: Collection[SlotRecord], least: int) -> int:
+    rules = job.script.size_rules(job.settings)
+    return world_size(_count_usable_without(job, out), job.settings.active_world_size, least, *rules)
+
+
+def _count_usable_without(job: JobState, out: Collection[SlotRecord]) -> int:
+    there = [record for record in job.roster.remaining(job.settings.granularity) if record not in out]
+    return count_usable(there, job.settings.segment_size)
 
 
 def end_round(job: JobState) -> bool:

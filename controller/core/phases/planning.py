@@ -333,7 +333,7 @@ def _open_round(job: JobState, index: int, assignments: dict[int, SlotRecord], p
     job.script.begin_round(job.completed, (job.round.size, len(job.round.groups)))
     if job.round.follows:
         job.round.planned_moves = wording.moves(previous, job.round)
-    sizing.warn_if_smaller(job, previous.size)
+    sizing.note_round(job, previous.size)
     if job.stop.move is not None:
         move_outcome.conclude(job, job.stop.move, previous)
     job.stop = StopState()  # any planned restart has now happened

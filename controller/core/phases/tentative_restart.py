@@ -36,7 +36,7 @@ def make_tentative(job: JobState) -> TentativeRestart | None:
     if not job.stop.planned and job.phase is JobPhase.RUNNING and not job.round.is_unmodified_script:
         good = (r for r in job.saves.records.values() if r.durable_is_good and r.function == job.completed)
         newest = max(good, key=lambda record: record.age, default=None)
-        job.stop.tentative = TentativeRestart(job.max_size, newest.durable.nbytes if newest else 0)
+        job.stop.tentative = TentativeRestart(job.max_size, job.fixed_size, newest.durable.nbytes if newest else 0)
     return job.stop.tentative
 
 
@@ -170,6 +170,7 @@ def _call_off(job: JobState, tentative: TentativeRestart, why: str) -> bool:
     if job.stop.move is not None:
         job.preventive.called_off += 1
     job.max_size = tentative.max_size
+    job.fixed_size = tentative.fixed_size
     job.stop = StopState()
     # Ranks echo this count, so their replies to this stop are not taken for replies to a later one.
     job.round.checkpoints.called_off += 1

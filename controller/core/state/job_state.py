@@ -196,6 +196,8 @@ class JobState(msgspec.Struct):
     """The number of agents that the launcher has started; 0 while unknown."""
     full_size: int = 0
     """The world size with all of the job's agents; see `agents/sizing.py`."""
+    fixed_size: int = 0
+    """The size that the job keeps by default: that of its latest round, or at first the number of launched ranks."""
     nnodes: tuple[AgentName, str] | None = None
     """The first agent that was given `--nnodes`, and the option's value."""
     node_ranks: dict[int, AgentName] = {}

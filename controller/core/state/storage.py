@@ -46,7 +46,8 @@ class TentativeRestart(msgspec.Struct):
     """A planned restart that can still be called off, with the changes to undo in that case."""
 
     max_size: int
-    """`JobState.max_size` before the restart was planned."""
+    fixed_size: int
+    """The two sizes of `JobState` before the restart was planned."""
     needed_bytes: int
     drained: list[SlotRecord] = []
     slow: list[SlotRecord] = []

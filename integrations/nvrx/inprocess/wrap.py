@@ -9,6 +9,7 @@ from contextlib import AbstractContextManager, contextmanager, suppress
 from datetime import timedelta
 from typing import Any
 
+from ....protocol.control.script_requests import RESIZABLE
 from ....worker_runtime import Round, resilient
 from ....worker_runtime.training.job_requests import configure
 from .hooks import Compose, FrozenState, Hook, NotSupported, settings_of
@@ -124,6 +125,7 @@ class Wrapper:
         self.enabled = enabled
         self._hooks = [Compose(*filter(None, [each])) for each in (initialize, abort, finalize, health_check)]
         self._settings: dict[str, object] = {"granularity": "rank", "num_in_job_restarts": None}
+        self._settings[RESIZABLE] = "inprocess.Wrapper"  # the original continues on the ranks that are left
         for hook in (*self._hooks, rank_assignment):
             self._settings.update(settings_of(hook))
         if not all(isinstance(each, Hook) for each in _flattened(rank_assignment)):

@@ -67,7 +67,7 @@ def test_the_job_has_exactly_the_validated_settings(tmp_path, monkeypatch, capsy
     script = capsys.readouterr().out
     save = f"{os.path.realpath(tmp_path)}/it's $5/a $b"
     given = {"save_interval": 1000, "safety_factor": 2.5, "exit_timeout": 1234567.5, "calc_ft_timeouts": True}
-    expected = Settings(save=save, min_world_size=2, **given)
+    expected = Settings(save=save, **given)
     assert settings_of_job(script, tmp_path, PERDURE_EXIT_TIMEOUT="1234567.5", RANKS_PER_TASK="1") == (expected, "")
 
     (other := tmp_path / "other").mkdir()
@@ -82,11 +82,11 @@ def test_the_job_has_exactly_the_validated_settings(tmp_path, monkeypatch, capsy
 @pytest.mark.parametrize(
     ("line", "expected"),
     [
-        ("--nodes 2 --nproc 4", Settings(min_world_size=8)),
-        ("--nodes 2 --sbatch ntasks-per-node=3", Settings(min_world_size=6)),
-        ("--nodes 2 --nproc 4 --min-world-size 1", Settings()),
-        ("--nodes 2 --nproc 4 --reserves 1", Settings(min_world_size=8, active_world_size=8)),
-        ("--nodes 2 --nproc 4 --active-world-size 4", Settings(min_world_size=4, active_world_size=4)),
+        ("--nodes 2 --nproc 4", Settings()),
+        ("--nodes 2 --sbatch ntasks-per-node=3 --reserves 1", Settings(active_world_size=6)),
+        ("--nodes 2 --nproc 4 --min-world-size 1", Settings(min_world_size=1)),
+        ("--nodes 2 --nproc 4 --reserves 1", Settings(active_world_size=8)),
+        ("--nodes 2 --nproc 4 --active-world-size 4", Settings(active_world_size=4)),
     ],
 )
 def test_the_script_adds_only_the_world_size(line, expected, tmp_path, capsys):

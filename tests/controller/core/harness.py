@@ -40,8 +40,8 @@ from perdure.protocol.reports.position import Position
 from perdure.protocol.reports.reuse import Reuse
 from perdure.protocol.settings import Settings
 
-RANK = Settings(granularity="rank", respawn=False, num_job_retries_on_failure=0)
-"""The simplest settings: a dead rank excludes only itself, is not respawned, and the job is not requeued."""
+RANK = Settings(granularity="rank", respawn=False, min_world_size=1, num_job_retries_on_failure=0)
+"""The simplest settings: a dead rank excludes only itself and stays dead; the job shrinks, and is not requeued."""
 
 LATER_S = REPEAT_WINDOW_S + 0.1
 """After this long, a repeated stop request counts as a second one."""

@@ -53,6 +53,7 @@ def train(launch: Callable[..., Job], folder: Path, source: str = STANDS, **opti
         "non_persistent_save_interval": LOCAL_EVERY,
         "on_busy": "wait",
         "respawn": False,
+        "min_world_size": 1,
     }
     return launch(source, env=env, **{**knobs, **options})
 

@@ -83,7 +83,7 @@ def test_a_node_partitioned_for_too_long_is_excluded_and_rejoins_as_hot_spare(
     spread: Callable[..., Job], network: Network
 ) -> None:
     """The node's ranks are healthy, so they keep their processes while the job continues without them."""
-    job = spread(heartbeat_timeout=3, heartbeat_interval=0.5)
+    job = spread(heartbeat_timeout=3, heartbeat_interval=0.5, min_world_size=2)
     before = job.wait_round(0)
     wait_phase(job, "running")
     away = of_node(before, "n1")

@@ -24,7 +24,7 @@ from ..harness import Job, Seats
 from ..processes import lives, processes_with
 
 THREE: dict[str, Any] = {"nodes": ("n0", "n1", "n2"), "nproc": 2, "active_world_size": 4}
-TWO: dict[str, Any] = {"nodes": ("n0", "n1"), "nproc": 2}
+TWO: dict[str, Any] = {"nodes": ("n0", "n1"), "nproc": 2, "min_world_size": 2}
 
 
 @pytest.mark.smoke
@@ -254,7 +254,7 @@ run(fault, enter=compute)
 
 def test_survivors_with_new_ranks_compute_correct_results(launch: Callable[..., Job]) -> None:
     """A node is lost and another joins. The world size is restored, but one survivor has a different rank."""
-    job = launch(MESHES, nodes=("n0", "n1", "n2"), nproc=1)
+    job = launch(MESHES, nodes=("n0", "n1", "n2"), nproc=1, min_world_size=2)
     before = job.wait_round(0, "computed", 90.0)
     lose_node(job, "n0")
     between = job.wait_round(1, "computed")

@@ -257,6 +257,7 @@ def test_one_controller_leads_after_a_partition_with_separate_locks(
         run_dir=mounts.source / "run",
         prefixes={"controller": on("n0"), "n0": on("n0"), "n1": on("n1")},
         host=network.address("n0"),
+        min_world_size=1,
         heartbeat_timeout=4,
         takeover_timeout=1,
         controller_timeout=120,

@@ -81,7 +81,7 @@ def test_each_fault_kind_is_injected_once_and_attributed_to_its_target(launch: C
 
 @pytest.mark.release
 def test_a_partitioned_node_rejoins_and_replaces_a_lost_node(launch: Callable[..., Job]) -> None:
-    job = launch(nproc=1, nodes=("n0", "n1", "n2"), respawn=False)
+    job = launch(nproc=1, nodes=("n0", "n1", "n2"), respawn=False, min_world_size=2)
     job.wait_round(0)
     wanted = {"found_by": "its lost connection", "rightly": True}
     cut = '[[fault]]\nkind = "network_cut"\nrank = 2\nafter = "10ms"\nlasts = "2s"'

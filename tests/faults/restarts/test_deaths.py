@@ -76,7 +76,7 @@ def test_without_a_hot_spare_the_rank_is_respawned(launch: Callable[..., Job]) -
 @pytest.mark.release
 def test_without_respawn_the_world_shrinks(launch: Callable[..., Job]) -> None:
     """The first rank is killed, then the last."""
-    job = launch(nproc=4, respawn=False)
+    job = launch(nproc=4, respawn=False, min_world_size=1)
     for index, rank in enumerate((0, 2)):
         before = job.wait_round(index)
         job.kill(before[rank])

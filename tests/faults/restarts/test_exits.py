@@ -132,11 +132,12 @@ def test_a_rank_that_is_killed_before_it_checks_in_is_started_again(launch: Call
 @pytest.mark.release
 def test_a_slot_whose_processes_never_check_in_stays_empty(launch: Callable[..., Job]) -> None:
     """The other ranks start without it, because they satisfy min_world_size."""
-    job = launch("""
+    source = """
         if os.environ["PERDURE_SLOT"] == "n0/1":
             os.kill(os.getpid(), signal.SIGKILL)
         run()
-        """)
+        """
+    job = launch(source, min_world_size=2)
     seats = job.wait_round(0)
     assert len(seats) == 2
     assert job.finish() == 0

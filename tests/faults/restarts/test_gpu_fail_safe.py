@@ -80,7 +80,7 @@ def recover(job):
     [("needs_reset", "reversed", "0,1,3"), ("link_down", "", "3,1,0"), ("lost", "", "3,1,0")],
 )
 def test_only_the_slot_of_a_broken_gpu_is_left_out(train, gpus, fault, option, visible):
-    job = train(option, env={"CUDA_VISIBLE_DEVICES": visible})
+    job = train(option, env={"CUDA_VISIBLE_DEVICES": visible}, min_world_size=2)
     job.wait_round(0, "connected")
     getattr(gpus, fault)(0)
     after, kept = recover(job)

@@ -61,7 +61,7 @@ train()
 
 @pytest.mark.parametrize("is_elastic", [in_release(False), True])
 def test_a_stream_shrinks_only_in_an_elastic_world(launch, tmp_path, is_elastic):
-    options = {"respawn": False, "granularity": "rank"} | ({"min_world_size": 1} if is_elastic else {})
+    options = {"respawn": False, "min_world_size": 1, "inexact_data": None if is_elastic else "refuse"}
     job = launch(STRIDED, nproc=2, torch=True, save=tmp_path / "saved", **options)
     job.wait_for(lambda: (tmp_path / "saved" / "iter_0000002").exists() or None, "the checkpoint")
     job.kill(job.wait_event("sample", rank=1))

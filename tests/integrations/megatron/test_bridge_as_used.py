@@ -59,7 +59,7 @@ def test_experts_resume_exactly_without_the_failed_steps_metrics(pretrain, undis
 @pytest.mark.gpus(3)
 def test_the_job_shrinks_to_a_size_that_divides_the_batch(pretrain):
     given = options("dp", ("barrier:6", "kill:2:6"), train={"global_batch_size": 6, "train_iters": 7})
-    job = pretrain(given, nproc=3, granularity="rank", respawn=False, standby_interval=1)
+    job = pretrain(given, nproc=3, granularity="rank", respawn=False, min_world_size=1, standby_interval=1)
     assert job.wait_end(DEADLINE_S) == 0
     assert {(each["step"], each["world"]) for each in reports(job, "begin")} == {(0, 3), (5, 1)}
     assert len(job.log("recovered")) == 1

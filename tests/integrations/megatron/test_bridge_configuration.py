@@ -56,7 +56,8 @@ def test_a_script_with_another_save_in_each_process_continues_in_the_first(pretr
 @pytest.mark.parametrize(("writer", "relaunches"), [({}, False), in_release(BRIDGES, True)], ids=["writer", "bridge"])
 def test_a_cyclic_loader_keeps_its_world_size(pretrain, writer, relaunches):
     given = options("dp", ("kill:1:6",), train=FEW_STEPS, dataset=CYCLIC, checkpoint=writer | BLOCKING)
-    job = ended(pretrain(given, granularity="rank", respawn=False), ExitCode.WORLD_TOO_SMALL)
+    shrinks = {"granularity": "rank", "respawn": False, "min_world_size": 1, "inexact_data": "refuse"}
+    job = ended(pretrain(given, **shrinks), ExitCode.WORLD_TOO_SMALL)
     assert "cannot continue its data on fewer (inexact_data)" in job.reason()
     assert {report["world"] for report in reports(job, "begin")} == {2}
     assert "perdure_origin" not in job.output()

@@ -75,7 +75,7 @@ time.sleep(600)
 
 @pytest.mark.fault
 def test_a_script_excludes_its_node_and_then_ends_the_job(launch):  # noqa: F811
-    job = launch(REQUESTS, head=SCRIPT, nproc=1, nodes=("n0", "n1"))
+    job = launch(REQUESTS, head=SCRIPT, nproc=1, nodes=("n0", "n1"), min_world_size=1)
     assert job.wait_end() == 1
     assert "not restarting, as requested by a rank on n0: on purpose" in job.reason()
     assert job.output("n0").count("perdure: exiting with code 1: not restarting") == 1

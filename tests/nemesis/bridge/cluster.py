@@ -77,7 +77,6 @@ class BridgeCluster(Cluster):
         options = timeouts | {
             "framework": "megatron",
             "active-world-size": self.setup.world_size,
-            "min-world-size": self.setup.world_size,
             "standby-interval": self.variant.standby_interval,
             "replication": self.variant.replication,
             "rank-section-timeouts": "setup=300",  # it also limits the wait at a moment

@@ -86,6 +86,7 @@ class FrameworkRound:
         native: The framework's own checkpoints.
         save_hooks: The user's code for saving. An adapter calls its `watch` before the first step.
         framework_saved: Set by the adapter when the framework has saved, until the next step boundary.
+        keeps_global_batch: Set by a loop that has `keep_global_batch=True`, so that the job may shrink.
         step: The step of the latest boundary, or at which training began.
     """
 
@@ -114,6 +115,7 @@ class FrameworkRound:
         self.save_hooks = SaveHooks(round)
         self.patches.callback(self.save_hooks.close)
         self.framework_saved = False
+        self.keeps_global_batch = False
         self.step = 0
         self.check_loop: Callable[[], str | None] = lambda: None
         """Is called when perdure's loop begins, and returns why the checkpoints may belong to another loop."""
@@ -322,7 +324,7 @@ class FrameworkRound:
     def report_phase(self, *, has_ended: bool, step: int = -1) -> None:
         """Report the training's beginning or end. Until its end, a round that skips the training is a failure."""
         if self.round.rank == 0:
-            report_training_phase(has_ended=has_ended, step=step)
+            report_training_phase(has_ended=has_ended, step=step, keeps_global_batch=self.keeps_global_batch)
 
     def plan_steps(self, last_step: float | None) -> None:
         """Note the step at which the training will end, if that is known, for the warning of a full disk."""

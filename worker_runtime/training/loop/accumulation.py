@@ -19,6 +19,11 @@ class Accumulation:
         self._count = count
         self._keeps = keep_global_batch
 
+    @property
+    def keeps_global_batch(self) -> bool:
+        """Whether the script has asked for that. A division by `len(batches)` alone does not let a job shrink."""
+        return bool(self._keeps)
+
     def global_batch(self, loader: object, *, divides_by_length: bool) -> GlobalBatch:
         adjustable = self._keeps
         if adjustable is None:

@@ -19,7 +19,7 @@ def assign(job: JobState, slots: list[SlotRecord]) -> dict[int, SlotRecord]:
     """Return the slot of each rank, chosen from `slots`. Raises CannotPlace if they are too few."""
     settings = job.settings
     usable = count_usable(slots, settings.segment_size)
-    size = world_size(usable, target_size(job), settings.min_world_size, *job.script.size_rules(settings))
+    size = world_size(usable, target_size(job), sizing.smallest(job), *job.script.size_rules(settings))
     slots = early_findings.prefer_healthy(job, slots, size)
     if len(slots) > size and job.budget.recovery.restarts_processes(settings):
         slots = avoid(job, slots, size, {record for record in slots if _is_failing_to_start(record)})

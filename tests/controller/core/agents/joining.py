@@ -9,7 +9,7 @@ from ..harness import RANK, CoreHarness
 
 def joined(layout, min_agents, *, absent=(), **given):
     """Return a job whose agents were started with --nnodes=MIN_AGENTS:len(layout), and whose controller was not."""
-    core = CoreHarness(layout, msgspec.structs.replace(RANK, **given), expected=0)
+    core = CoreHarness(layout, msgspec.structs.replace(RANK, **{"min_world_size": "auto"} | given), expected=0)
     core.state.sources = dict.fromkeys(given, "perdure.toml")
     for agent in core.nodes:
         if agent not in absent:

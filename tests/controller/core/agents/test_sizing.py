@@ -1,12 +1,16 @@
-"""`--nnodes` as the job's minimum size, and the reports of a smaller world."""
+"""The job's minimum size, and the reports of a smaller world."""
 
 import pytest
 from msgspec.structs import replace
 
+from perdure.controller.core.agents import sizing
 from perdure.controller.core.state import wording
-from perdure.controller.core.state.events import Attached, Opened
+from perdure.controller.core.state.events import Attached, Opened, OperatorAsked, ScriptConfigured
 from perdure.controller.core.state.phase import JobPhase
+from perdure.protocol.control.operator_request import Action, OperatorRequest
+from perdure.protocol.control.script_requests import RESIZABLE, TrainingPhase
 from perdure.protocol.exit_codes import ExitCode
+from perdure.protocol.messages.controller_agent import SlotPhase, SlotState
 
 from ....mentions import Mentions
 from ..harness import RANK, CoreHarness
@@ -36,27 +40,161 @@ def lose_last_node(core):
         ((4, 4, 4), 2, {"min_world_size": 10}, 10),
         ((4, 4), 2, {"active_world_size": 4}, 4),
         ((3, 3), 2, {"world_size_multiple_of": 4}, 4),
-        ((4, 4), 0, {}, 1),
+        ((4, 4), 0, {}, 8),
+        ((4, 4), 0, {"active_world_size": 4}, 4),
+        ((2, 2, 2), 0, {"world_size_divisor_of": 4}, 4),
+        ((4, 4), 1, {"min_world_size": "auto"}, 4),
     ],
 )
 def test_the_minimum_follows_from_the_nodes(layout, min_agents, given, least):
     core = joined(layout, min_agents, **given)
-    assert (core.phase, core.state.settings.min_world_size) == (JobPhase.RUNNING, least)
+    assert (core.phase, sizing.smallest(core.state)) == (JobPhase.RUNNING, least)
     assert not core.logged("smaller_world")
 
 
-def test_a_fixed_number_of_nodes_never_shrinks():
-    core = joined((2, 2), 2)
-    core.do(Opened("job", 1, 2, 2, RANK))  # a restarted controller has only its own configuration
-    core.attach()
-    lose_last_node(core)
+def assert_too_small(core):
     run_until(core, JobPhase.STOPPING, JobPhase.ENDED)
     assert core.ending[0] == ExitCode.WORLD_TOO_SMALL
+
+
+def fail_over(core, *agents):
+    """Start a new controller, which has only its own configuration."""
+    core.do(Opened("job", 1, 2, len(core.nodes), core.settings))
+    core.attach(*agents)
+
+
+def drain(core, node):
+    """Ask for a drain, and let the ranks stop for it if the job has accepted."""
+    core.enter(*core.seats)
+    core.do(OperatorAsked(OperatorRequest("request", Action.DRAIN, "ada", node)))
+    if core.state.stop.planned:
+        seats = core.seats
+        for slot in seats:
+            core.passed(slot, 7)
+        core.returns(*seats, left=True)
+        core.gate(*seats)
+
+
+@pytest.mark.parametrize("min_agents", [0, 2])
+def test_a_job_does_not_shrink_by_default(min_agents):
+    core = joined((2, 2), min_agents)
+    fail_over(core)
+    lose_last_node(core)
+    assert_too_small(core)
+    assert core.ending[1] == Mentions("at least 4 needed", "min_world_size")
     assert not core.logged("settings")
 
 
-def test_a_fixed_number_of_nodes_does_not_start_without_one():
-    core = joined((2, 2), 2, absent=("n1",))
+def test_a_single_node_does_not_go_on_without_one_of_its_ranks():
+    core = joined((4,), 0)
+    core.enter(*core.seats)
+    core.gone("n0/3")
+    core.settle()
+    assert_too_small(core)
+
+
+def test_a_job_ends_only_when_its_spares_have_run_out():
+    core = joined((2, 2, 2), 0, active_world_size=4)
+    core.enter(*core.seats)
+    core.silent("n0")
+    core.settle()
+    assert (core.index, len(core.seats)) == (1, 4)
+    lose_last_node(core)
+    assert_too_small(core)
+
+
+RESIZING = {
+    "keep_global_batch=True": TrainingPhase(0, has_ended=False, keeps_global_batch=True),
+    "inprocess.Wrapper": ScriptConfigured({RESIZABLE: "inprocess.Wrapper"}),
+}
+
+
+@pytest.mark.parametrize("feature", RESIZING)
+def test_a_script_that_is_made_for_other_sizes_shrinks_unless_the_user_forbids_it(feature):
+    core = joined((2, 2), 0)
+    core.do(RESIZING[feature])
+    lose_last_node(core)
+    assert core.logged("smaller_world") == [Mentions("2 of 4", feature)]
+    assert not core.order("n0").is_elastic
+
+    core = joined((2, 2), 0, min_world_size=4)
+    core.do(RESIZING[feature])
+    lose_last_node(core)
+    assert_too_small(core)
+
+
+def test_a_later_loop_does_not_inherit_the_permission_to_shrink():
+    core = joined((2, 2), 0)
+    core.do(RESIZING["keep_global_batch=True"])
+    core.do(TrainingPhase(0, has_ended=False))
+    lose_last_node(core)
+    assert_too_small(core)
+
+
+@pytest.mark.parametrize("min_agents", [0, 3])
+def test_a_drained_job_survives_faults_at_its_new_size_but_shrinks_no_further(min_agents):
+    core = joined((2, 2, 2), min_agents)
+    drain(core, "host0")
+    assert core.logged("smaller_world") == [Mentions("4 of 6")]
+    core.enter(*core.seats)
+    fail_over(core)
+    core.fault(core.seats[0])
+    core.settle()
+    assert (core.index, len(core.seats)) == (2, 4)
+    lose_last_node(core)
+    assert_too_small(core)
+
+
+def test_a_drain_does_not_excuse_a_node_that_is_lost_before_the_restart():
+    core = joined((2, 1, 4), 0)
+    core.enter(*core.seats)
+    core.do(OperatorAsked(OperatorRequest("request", Action.DRAIN, "ada", "host1")))
+    lose_last_node(core)
+    assert_too_small(core)
+
+
+def test_a_drain_onto_spares_keeps_the_minimum():
+    core = joined((2, 2, 2), 0, active_world_size=4)
+    drain(core, "host0")
+    assert (core.index, len(core.seats), sizing.smallest(core.state)) == (1, 4, 4)
+
+
+@pytest.mark.parametrize(("min_agents", "given"), [(0, {"min_world_size": 6}), (2, {})])
+def test_a_drain_respects_a_minimum_that_the_user_has_given(min_agents, given):
+    core = joined((2, 2, 2), min_agents, **given)
+    drain(core, "host[0-1]")
+    assert (core.index, core.state.stop.planned) == (0, "")
+
+
+def test_a_drained_job_that_has_got_its_size_back_keeps_it():
+    core = joined((2, 2), 0)
+    drain(core, "host1")
+    core.enter(*core.seats)
+    core.silent("n1")
+    core.processes["n1"] += 100
+    for index in range(2):
+        core.states[f"n1/{index}"] = SlotState(f"n1/{index}", index, 1, SlotPhase.STARTING)
+    core.attach("n1")
+    core.gate("n1/0", "n1/1")
+    core.fault(core.seats[0])
+    core.settle()
+    assert len(core.seats) == 4
+    lose_last_node(core)
+    assert_too_small(core)
+
+
+def test_slots_that_fill_no_segment_do_not_keep_the_job_from_starting():
+    core = CoreHarness((3, 3), replace(RANK, min_world_size="auto", segment_size=2))
+    core.attach()
+    core.checked("n0", domain="a")
+    core.checked("n1", domain="b")
+    core.gate(*core.states)
+    assert (core.phase, len(core.seats)) == (JobPhase.RUNNING, 4)
+
+
+@pytest.mark.parametrize("min_agents", [0, 2])
+def test_a_job_does_not_start_without_one_of_its_nodes(min_agents):
+    core = joined((2, 2), min_agents, absent=("n1",))
     run_until(core, JobPhase.RUNNING, JobPhase.STOPPING, JobPhase.ENDED)
     assert core.ending[0] == ExitCode.NOT_FORMED
 
@@ -69,9 +207,9 @@ def test_a_range_starts_smaller_after_the_last_call(given, wait_s):
     assert core.logged("smaller_world")[0].startswith("training on 2 of 4 ranks")
 
 
-@pytest.mark.parametrize("min_agents", [0, 1])
-def test_a_smaller_world_is_a_warning_and_is_in_the_last_line(min_agents):
-    core = joined((2, 2), min_agents)
+@pytest.mark.parametrize(("min_agents", "given"), [(0, {"min_world_size": 1}), (1, {})])
+def test_a_smaller_world_is_a_warning_and_is_in_the_last_line(min_agents, given):
+    core = joined((2, 2), min_agents, **given)
     lose_last_node(core)
     core.fault(core.seats[0])
     core.settle()

@@ -69,7 +69,7 @@ def test_the_ranks_learn_whether_the_job_is_elastic_and_keep_their_setting():
 
 def shrunk_with_own_checkpoints(*, has_saved, **settings):
     """Return a job of three ranks that has lost one, and whose framework writes the checkpoints."""
-    core = CoreHarness((1, 1, 1), Settings(num_job_retries_on_failure=0, **settings)).form()
+    core = CoreHarness((1, 1, 1), Settings(num_job_retries_on_failure=0, **{"min_world_size": 1} | settings)).form()
     core.state.sources = dict.fromkeys(settings, "command line")
     seconds = None
     if has_saved:
@@ -101,13 +101,6 @@ def test_a_refusal_never_leads_to_a_size_that_the_global_batch_rules_out():
     core.do(FrameworkCheckpoint(100, round=0, seconds=None))
     refuse(core)
     assert core.ending[0] == ExitCode.STATE_MISMATCH
-
-
-def test_a_scripts_fixed_size_is_not_elastic_if_the_launcher_raises_it():
-    core = forming(active_world_size=4)
-    core.do(ScriptConfigured({"active_world_size": 2, "min_world_size": 2, TRAINING_FIELDS: "{}"}))
-    start(core)
-    assert not core.order("n0").is_elastic
 
 
 def test_a_further_function_may_refuse_what_an_elastic_job_has_allowed():

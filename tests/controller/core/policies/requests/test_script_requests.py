@@ -41,7 +41,7 @@ def test_a_value_that_conflicts_with_another_of_the_launcher_is_dropped():
     core = forming(active_world_size=2)
     core.do(ScriptConfigured({"active_world_size": 4, "min_world_size": 4}))
     start(core)
-    assert (len(core.seats), core.state.settings.min_world_size) == (2, 1)
+    assert (len(core.seats), core.state.settings.min_world_size) == (2, "auto")
     assert "min_world_size = 4, and the launcher has active_world_size = 2" in core.logged("settings")[1]
 
 

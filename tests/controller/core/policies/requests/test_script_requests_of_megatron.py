@@ -21,7 +21,7 @@ from ..forming_job import forming, start
 )
 def test_a_job_shrinks_to_an_allowed_size_or_ends(rules, size):
     core = forming((6,), granularity="rank", respawn=False, num_job_retries_on_failure=0)
-    core.do(ScriptConfigured(rules))
+    core.do(ScriptConfigured({"min_world_size": 1} | rules))
     start(core)
     core.gone("n0/5")
     core.gate(*(f"n0/{index}" for index in range(5)))

@@ -38,11 +38,11 @@ def test_a_further_function_has_its_own_settings_which_a_process_that_catches_up
 
 
 def test_the_first_world_outlasts_a_shrink_and_a_failover():
-    core = forming(respawn=False)
+    core = forming(respawn=False, min_world_size=1)
     start(core)
     core.silent("n1")
     core.gate("n0/0", "n0/1")
-    core.do(Opened("job", 1, 2, 2, Settings(respawn=False)))
+    core.do(Opened("job", 1, 2, 2, Settings(respawn=False, min_world_size=1)))
     core.attach("n0")
     assert core.order("n0").world_size == 2
     assert core.order("n0").first_world == (4, 2)
