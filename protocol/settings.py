@@ -60,7 +60,14 @@ class Settings(msgspec.Struct, frozen=True):
             Settable.BY_SCRIPT,
         ),
     ] = False
-    min_world_size: Annotated[int, Knob("End the job if fewer than N ranks are left.", Settable.BY_SCRIPT)] = 1
+    min_world_size: Annotated[
+        int | Literal["auto"],
+        Knob(
+            "End or requeue the job if fewer than N ranks are left. auto is the size at which the job trains. "
+            "--nnodes=MIN:MAX, keep_global_batch=True, inprocess.Wrapper and perdure drain lower that.",
+            Settable.BY_SCRIPT,
+        ),
+    ] = "auto"
     replacement_timeout: Annotated[
         float | Literal["auto"],
         Knob(

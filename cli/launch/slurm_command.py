@@ -45,7 +45,7 @@ PLACEHOLDERS = {name: f"<{name}>" for name in PATTERNS.values()}
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    nodes = "Train on N nodes, and on fewer only if --min-world-size permits it. (default: 1)"
+    nodes = "Train on N nodes; see --min-world-size for fewer. (default: 1)"
     parser.add_argument("--nodes", type=positive_integer, default=1, metavar="N", help=nodes)
     parser.add_argument(
         "--nproc", type=positive_integer, default=1, metavar="K", help="Start K ranks per node. (default: 1)"
@@ -144,7 +144,7 @@ def request_of(args: argparse.Namespace) -> JobRequest:
     if wrong:
         raise ConfigurationError(wrong)
     if "min_world_size" not in chosen.sources:
-        knobs[KNOBS["min_world_size"].variable] = str(fixed_world_size(settings, args.nodes * ranks_per_node))
+        check_all_train(settings, args.nodes * ranks_per_node)
     for line in (*chosen.warnings, *segment_warnings(options.get("--segment", ""), nodes, args.reserves)):
         print_note("slurm", line)
     for line in prefix_warnings(args.prefix, os.environ, has_srun_options=bool(args.srun)):
@@ -237,15 +237,14 @@ def is_mounted(path: str, mounts: str) -> bool:
     return any(PurePosixPath(path).is_relative_to(each) for each in destinations)
 
 
-def fixed_world_size(settings: Settings, ranks: int) -> int:
-    """Return the world size of a job that has `ranks` to train on and may not shrink. Raises ConfigurationError."""
+def check_all_train(settings: Settings, ranks: int) -> None:
+    """Raise ConfigurationError if a job that has `ranks` to train on would leave some of them idle."""
     size = settings.active_world_size or ranks
     step = settings.world_size_multiple_of
     if size % step:
         rule = "all ranks of --nodes must train, so their number must be a multiple of world_size_multiple_of"
         fix = f"change --nodes or --nproc, or write --active-world-size={size // step * step}"
         raise refusal(f"{size} ranks, world_size_multiple_of = {step}", rule, fix)
-    return size
 
 
 def wrong_options(args: argparse.Namespace, program: list[str]) -> Iterator[Violation]:

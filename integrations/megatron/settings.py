@@ -127,9 +127,7 @@ def _left_at_default(block: object) -> list[str]:
 def _add_implied(blocks: Blocks, settings: dict[str, Any]) -> None:
     """Add the settings that perdure needs in order to behave as the enabled blocks describe."""
     restart: dict[str, Any] = settings["inprocess_restart"] if is_enabled(blocks, "inprocess_restart") else {}
-    if restart.get("active_world_size"):
-        settings["min_world_size"] = restart["active_world_size"]
-    else:  # Bridge's default does not contradict the launcher's hot spares
+    if not restart.get("active_world_size"):  # Bridge's default does not contradict the launcher's hot spares
         restart.pop("active_world_size", None)
     if is_enabled(blocks, "ft"):
         save = blocks["checkpoint"].save

@@ -27,7 +27,10 @@ LOADS_PREVIOUS = "_loads_previous"
 """An entry of `ScriptSettings.values` for Megatron: the next function starts from a checkpoint of the previous one."""
 CONTINUES_PREVIOUS = "_continues_previous"
 """Like `LOADS_PREVIOUS`, for a function that also continues the previous one's steps."""
+RESIZABLE = "_resizable"
+"""An entry of `ScriptSettings.values` for integrations: the name of a feature with which the job shrinks by default."""
 MARKS = (
+    RESIZABLE,
     OPTIONAL_SAVE,
     STANDBY_SAVE,
     STANDBY_ON_REQUEST,
@@ -167,12 +170,14 @@ class TrainingPhase(msgspec.Struct, frozen=True, tag="training_stage"):
 
     step: The step at which it has begun or finished. -1 if further steps may follow its end.
     may_be_training: A framework that reports no beginning has loaded its state, and trains unless it `is_finished`.
+    keeps_global_batch: The loop has `keep_global_batch=True`, so the job shrinks by default.
     """
 
     round: int = -1
     has_ended: bool = True
     step: int = -1
     may_be_training: bool = False
+    keeps_global_batch: bool = False
 
     @property
     def is_finished(self) -> bool:

@@ -194,9 +194,11 @@ def report_last_step(step: int) -> None:
     _send_if_supervised(PlannedSteps(_round(), step))
 
 
-def report_training_phase(*, has_ended: bool, step: int = -1, may_be_training: bool = False) -> None:
+def report_training_phase(
+    *, has_ended: bool, step: int = -1, may_be_training: bool = False, keeps_global_batch: bool = False
+) -> None:
     """Report that the training has begun or ended, so that the job notices a restart that skips the rest of it."""
-    _send_if_supervised(TrainingPhase(_round(), has_ended, index(step), may_be_training))
+    _send_if_supervised(TrainingPhase(_round(), has_ended, index(step), may_be_training, keeps_global_batch))
 
 
 def report_teardown() -> None:

@@ -264,7 +264,7 @@ def _adopt_rank(options: Any, round: Round) -> None:
     if options.world_size != round.world_size:
         raise RuntimeError(
             f"the script parsed its arguments for {options.world_size} ranks, but this round has {round.world_size}: "
-            "pass --active-world-size and --min-world-size to the launcher"
+            "pass --active-world-size to the launcher, and no lower --min-world-size"
         )
     options.rank = round.rank
     options.local_rank = round.local_rank

@@ -216,6 +216,7 @@ class TrainingLoop:
         self._enter_scope()
         self._refuse_used_iterator()
         self._refuse_unreachable_variables()
+        self._training.keeps_global_batch = self._accumulation.keeps_global_batch
         self._training.begin_loop()
         self._training.patches.enter_context(self._counter)
         self._build_state(statements)

@@ -56,7 +56,7 @@ def announce(job: JobState) -> bool:
         if start_without_missing(job, slots, []):
             _announce(job)
         return True
-    if slots < max(settings.min_world_size, 1) or settings.elastic_wait >= settings.forming_timeout:
+    if settings.elastic_wait >= settings.forming_timeout or slots < sizing.smallest(job):
         job.disarm(Timer.PREVIEW)
     elif Timer.PREVIEW not in job.timers:
         job.arm(Timer.PREVIEW, settings.elastic_wait)
@@ -79,7 +79,7 @@ def start_without_missing(job: JobState, ready: int, late: list[SlotRecord]) -> 
     if late:
         who.append(f"ranks {wording.missing(late)}")
     text = f"missing after {settings.forming_timeout:g} s (forming_timeout): {' and '.join(who)}"
-    needed = max(settings.min_world_size, settings.active_world_size or 1)
+    needed = max(sizing.smallest(job), settings.active_world_size or 1)
     if ready < needed:
         reason = f"{text}; ready: {counted(ready, 'rank')}, needed: at least {needed}"
         job.end(ExitCode.NOT_FORMED, reason, retry=True, timeout=ExpiredTimeout("forming_timeout"))
@@ -98,8 +98,9 @@ def _announce(job: JobState) -> bool:
     slots = [record for record in job.roster.slots() if not record.agent.lost]
     slots = avoid(job, slots, 1, {record for record in slots if record.suspect})
     usable = count_usable(slots, settings.segment_size)
+    sizing.discount_partial_segments(job)
     try:
-        size = world_size(usable, sizing.largest(job), settings.min_world_size, *job.script.size_rules(settings))
+        size = world_size(usable, sizing.largest(job), sizing.smallest(job), *job.script.size_rules(settings))
     except CannotPlace:  # planning ends the job for that, unless more agents come
         assignments = place(slots, {}, len(slots))
     else:
