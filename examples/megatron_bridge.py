@@ -14,8 +14,6 @@ from megatron.bridge.training.callbacks import Callback, CallbackContext
 from megatron.bridge.training.gpt_step import forward_step
 from megatron.bridge.training.pretrain import pretrain
 
-import perdure.megatron
-
 KILLED_RANK = 1
 KILLED_STEP = 11
 
@@ -59,8 +57,6 @@ class KillOnce(Callback):
 
 
 if __name__ == "__main__":
-    perdure.megatron.enable()  # or leave the script unedited, and pass --framework megatron to `perdure run`
-
     config = tiny_gpt()
     config.mixed_precision = "bf16_mixed"
     config.optimizer.use_distributed_optimizer = True

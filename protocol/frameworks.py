@@ -11,6 +11,13 @@ RUNNER = "perdure.integrations.attach"
 LOOP = "loop"
 """Stands for a framework in a script that calls `perdure.steps` or `perdure.epochs` without a decorator."""
 
+MEGATRON = "megatron"
+"""The only framework whose adapter is attached without `--framework`."""
+
+DETECTED = "_PERDURE_FRAMEWORK_DETECTED"
+"""A variable that a rank has if the launcher has chosen its adapter. It is OBSERVE if `observe_script` is on."""
+OBSERVE = "observe"
+
 
 @dataclass(frozen=True, kw_only=True)
 class FrameworkSpec:
@@ -23,7 +30,7 @@ class FrameworkSpec:
     modules: tuple[str, ...]
     """The modules that a script imports to train with the framework."""
     source_pattern: str | None = None
-    """What a source file, or the name after `-m`, contains if it trains with the framework."""
+    """What a source file, or the name after `-m`, contains if the launcher is to suggest `--framework`."""
     exact_versions: tuple[str, ...] = ()
     """The versions with which the exact level is tested, oldest first."""
     rehearsal_adapters: Mapping[str, str] = field(default_factory=dict[str, str])
@@ -39,10 +46,9 @@ class FrameworkSpec:
 
 _SPECS = (
     FrameworkSpec(
-        name="megatron",
+        name=MEGATRON,
         title="Megatron",
         modules=("megatron.bridge.training.pretrain", "megatron.training"),
-        source_pattern=r"^[ \t]*(?:import|from) megatron\.(?:bridge|training)\b",
         rehearsal_adapters={
             "megatron.bridge.training.train": "BridgeRehearsal",
             "megatron.training.training": "MegatronLMRehearsal",

@@ -6,10 +6,36 @@ That is harmless until an import fails, so the advice is shown only then.
 
 import os
 import shutil
+import subprocess
 import sys
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
+
+from .invocations import WRAPPERS
+
+PROBE_S = 120.0
+"""The time in which another Python must start. A wrapper may have to set up a container or an environment first."""
+_PROBE = "import importlib.util, sys; sys.exit(importlib.util.find_spec('perdure') is None)"
+
+
+def has_perdure(wrapper: Sequence[str], interpreter: Sequence[str], environ: Mapping[str, str]) -> bool:
+    """Return whether a command's Python can import perdure. Only one that may differ from this Python is started."""
+    # A profiler would write its report twice, and the arguments of `numactl` may have a macro.
+    name = os.path.basename(wrapper[0]) if wrapper else ""
+    if name in ("nsys", "ncu", *WRAPPERS) and name != "uv":
+        wrapper = []
+    python = shutil.which(interpreter[0], path=environ.get("PATH"))
+    if not wrapper and python is not None and _environment_of(python) == _environment_of(sys.executable):
+        return True
+    probe = [*wrapper, *interpreter, "-c", _PROBE]
+    try:
+        ended = subprocess.run(
+            probe, env=environ, stdin=subprocess.DEVNULL, capture_output=True, timeout=PROBE_S, check=False
+        )
+    except (OSError, subprocess.TimeoutExpired):
+        return False
+    return ended.returncode == 0
 
 
 def advice_for_failed_import(command: Sequence[str], environ: Mapping[str, str]) -> str:

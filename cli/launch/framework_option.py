@@ -1,4 +1,7 @@
-"""The option `--framework`, which makes each rank run its Python program through a framework's adapter."""
+"""Makes each rank run its Python program through a framework's adapter, for `--framework` or because of its source.
+
+Megatron's adapter needs no option, because it does nothing until the script calls `pretrain()`.
+"""
 
 import argparse
 import os
@@ -9,41 +12,115 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from itertools import dropwhile
 from pathlib import Path
+from typing import NamedTuple
 
-from ...protocol.frameworks import FRAMEWORKS, LOOP, PYTHON, RUNNER, split_python_command, with_runner
+from ...protocol.frameworks import FRAMEWORKS, LOOP, MEGATRON, PYTHON, RUNNER, split_python_command, with_runner
+from .active_python import has_perdure
 from .peer_options import ignoring, refusal
-from .recognition import calls_loop, calls_resilient, framework_in
+from .recognition import calls_loop, calls_resilient, framework_in, names_pretrain
 
 
 def add_argument(parser: argparse.ArgumentParser) -> None:
     *others, last = sorted(FRAMEWORKS.keys() - {LOOP})
-    text = f"Protect an unedited script that uses {', '.join(others)} or {last}."
+    text = f"Protect an unedited script that uses {', '.join(others)} or {last}. (default: megatron is detected)"
     parser.add_argument("--framework", choices=sorted(FRAMEWORKS), metavar="NAME", help=text)
 
 
-def apply(
-    framework: str | None, command: list[str], environ: Mapping[str, str], *, is_unmodified: bool | None
-) -> tuple[list[str], bool, list[str]]:
-    """Return a rank's command, whether it is an unmodified script, and the lines to print.
+class RankCommand(NamedTuple):
+    """What each rank runs.
 
-    is_unmodified: the value of `--plain`, if that is given.
+    is_framework_detected: `words` attach Megatron's adapter because of the script's source, and not of an option.
+    notes: The lines to print.
+    """
+
+    words: list[str]
+    is_unmodified: bool = False
+    is_framework_detected: bool = False
+    notes: Sequence[str] = ()
+
+
+def apply(
+    framework: str | None,
+    command: list[str],
+    environ: Mapping[str, str],
+    *,
+    is_unmodified: bool | None,
+    obstacle: str | None = None,
+) -> RankCommand:
+    """Return a rank's command, with the adapter that the option or the script's source calls for.
+
+    Args:
+        is_unmodified: The value of `--plain`, if that is given.
+        obstacle: Why this launch can run only unmodified scripts, if so.
 
     Raises:
-        ConfigurationError: If the framework cannot be attached to `command`.
+        ConfigurationError: If the script does not exist, or the framework cannot be attached to `command`.
     """
     if framework and is_unmodified:
         raise refusal(f"--framework {framework} --plain", "--plain runs the script without an adapter", "leave out one")
+    if command and command[0].endswith(".py"):
+        _require_script(command[0], environ)
     if is_unmodified:
-        return command, True, []
+        return RankCommand(command, is_unmodified=True)
     if framework != LOOP and _is_resilient(command, environ):  # an imported module may have an unused decorator
-        return command, False, [ignoring("--framework", "the script already uses perdure")] if framework else []
+        notes = [ignoring("--framework", "the script already uses perdure")] if framework else []
+        return RankCommand(command, notes=notes)
     if not framework and _calls_loop(command, environ):
         framework = LOOP
+    if framework and command and not with_interpreter(command, environ):
+        _require_script(command[0], environ)
     if framework:
-        return attached(framework, command, environ) if command else [], False, []
+        return RankCommand(attached(framework, command, environ) if command else [])
+    if trains_with_megatron(command, environ):
+        return _with_megatron(command, environ, obstacle)
     if is_unmodified is None:
-        return command, True, suggestion(command, environ)
-    return command, False, []
+        return RankCommand(command, is_unmodified=True, notes=suggestion(command, environ))
+    return RankCommand(command)
+
+
+def _require_script(name: str, environ: Mapping[str, str]) -> None:
+    if not os.path.exists(name) and not shutil.which(name, path=environ.get("PATH")):
+        raise refusal(name, f"{name} does not exist", f"correct its path; the working directory is {os.getcwd()}")
+
+
+def _split(command: Sequence[str], environ: Mapping[str, str]) -> tuple[list[str], list[str], list[str]]:
+    """Return the wrapper, the interpreter with its options, and the Python program. All are empty without Python."""
+    words = with_interpreter(command, environ)
+    at = next((at for at, word in enumerate(words) if PYTHON.fullmatch(word)), len(words))
+    return words[:at], *split_python_command(words[at:])
+
+
+def trains_with_megatron(command: Sequence[str], environ: Mapping[str, str]) -> bool:
+    """Return whether the program's sources name Megatron's `pretrain` or `finetune`."""
+    _, _, program = _split(command, environ)
+    return names_pretrain(program, Path.cwd(), environ)
+
+
+def _with_megatron(command: list[str], environ: Mapping[str, str], obstacle: str | None) -> RankCommand:
+    wrapper, interpreter, _ = _split(command, environ)
+    if obstacle is None and not has_perdure(wrapper, interpreter, environ):
+        obstacle = f"perdure is not installed for {interpreter[0]}"
+    if obstacle is not None:
+        note = f"the script runs unmodified, without the adapter for Megatron, because {obstacle}"
+        return RankCommand(command, is_unmodified=True, notes=[note])
+    return RankCommand(attached(MEGATRON, command, environ), is_framework_detected=True)
+
+
+def check_batch_job(framework: str | None, command: list[str], environ: Mapping[str, str]) -> Sequence[str]:
+    """Return the lines that `perdure slurm` prints. The program and its Python may exist only on the nodes.
+
+    Raises:
+        ConfigurationError: If `--framework` is given for a shell script.
+    """
+    if framework and command[0].endswith((".sh", "bash")):
+        if _is_resilient(command, environ):
+            return [ignoring("--framework", "the script already uses perdure")]
+        attached(framework, command, environ)
+    if framework or _is_resilient(command, environ) or _calls_loop(command, environ):
+        return []
+    if trains_with_megatron(command, environ):
+        return []
+    return suggestion(command, environ)
 
 
 def has_script_loop(command: Sequence[str], environ: Mapping[str, str]) -> bool:
@@ -75,16 +152,14 @@ def recommendation(framework: str) -> str:
 
 def attached(framework: str, command: Sequence[str], environ: Mapping[str, str]) -> list[str]:
     """Return `command` with the runner before its script. Raises ConfigurationError if it names no Python program."""
-    words = with_interpreter(command, environ)
-    at = next((at for at, word in enumerate(words) if PYTHON.fullmatch(word)), len(words))
-    interpreter, program = split_python_command(words[at:])
+    wrapper, interpreter, program = _split(command, environ)
     if program[:1] in ([], ["-"]):
         fix = f"name the script itself, or start it in your shell script with `python -m {RUNNER} {framework} SCRIPT`"
         if "accelerate launch" in " ".join(command):
             fix = "move `perdure run ... --` into the shell's line, directly before `accelerate launch`"
         rule = "--framework needs a command that is a Python script, a module or a console script"
         raise refusal(shlex.join(command), rule, fix)
-    return [*words[:at], *with_runner(framework, interpreter, program)]
+    return [*wrapper, *with_runner(framework, interpreter, program)]
 
 
 def with_interpreter(command: Sequence[str], environ: Mapping[str, str]) -> list[str]:

@@ -29,7 +29,7 @@ from . import framework_option, torchrun_options
 from .invocations import ACTIVATORS, WRAPPERS, Invocation, find_in_shell_line, find_invocation, shell_line
 from .launcher import AgentIdentity, find_place, in_slurm_step
 from .peer_options import read_variables, refusal
-from .recognition import calls_loop, calls_resilient, uses_accelerate
+from .recognition import calls_loop, calls_resilient, names_pretrain, uses_accelerate
 
 
 def _spellings(programs: str, subcommands: str) -> list[str]:
@@ -71,6 +71,8 @@ def is_protected(front_end: Invocation, framework: str | None, environ: Mapping[
     if framework:
         return True
     words = [word.replace("--module", "-m") for word in front_end.arguments]
+    if any(names_pretrain([word], Path.cwd(), environ) for word in words if word.endswith(".py")):
+        return True
     return calls_resilient(words, Path.cwd(), environ) or calls_loop(words, Path.cwd(), environ)
 
 

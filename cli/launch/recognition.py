@@ -1,6 +1,6 @@
-"""Detects by static analysis whether a command calls a function decorated with `perdure.resilient`.
+"""Detects by static analysis whether a command uses `perdure.resilient`, perdure's loop or a framework.
 
-Such a program is started before the first round, so that its hot spares have finished their imports when they are
+A program that does is started before the first round, so that its hot spares have finished their imports when they are
 needed. Any other program is started as an unmodified script (see `worker_runtime/agent/machine/unmodified.py`),
 including one that uses `resilient` only under a condition. If it calls a resilient function after all, the call works,
 but the hot spares start later, and the script's own settings need a restart. The search is bounded: it follows shell
@@ -18,11 +18,14 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from functools import cached_property
 from importlib.metadata import distributions
+from importlib.util import find_spec
+from itertools import chain
 from os.path import isfile  # unlike Path.is_file, returns False in an unreadable directory, as imports do
 from pathlib import Path
 
 from ...protocol.frameworks import FRAMEWORKS
 from ...worker_runtime.shared.environment_rules import Environ
+from . import megatron_names
 
 FILES, BYTES, CPU_SECONDS, SECONDS = 1000, 1 << 20, 1.0, 10.0
 """The bounds of the search: number of files, bytes per file, CPU time, and total time on a slow or busy machine."""
@@ -64,6 +67,24 @@ def framework_in(command: Sequence[str], cwd: Path, environ: Environ) -> str:
     return found[0] if _names_resilient(_Search(uses_framework), list(command), [cwd], environ) else ""
 
 
+def names_pretrain(program: Sequence[str], cwd: Path, environ: Environ) -> bool:
+    """Whether a Python program, or a module of the user's that it imports, names Megatron's `pretrain` or `finetune`.
+
+    program: a script, or `-m` or `-c` and its value. A script among the further words may be for a subprocess.
+    """
+    search = _MegatronSearch()
+    if program[:1] in (["-m"], ["-c"]):
+        search.program_package = "".join(program[1:2]).partition(".")[0]
+        return _names_resilient(search, list(program[:2]), [cwd], environ)
+    if not program:
+        return False
+    script = cwd / program[0]
+    if os.path.isdir(script):
+        script /= "__main__.py"
+    # A script below the top of its project often adds that to `sys.path`.
+    return _names_resilient(search, ["python", str(script)], [cwd, *script.resolve().parents[1:3]], environ)
+
+
 def uses_accelerate(command: Sequence[str], cwd: Path, environ: Environ) -> bool:
     """Whether the Python program in `command` seems to train with accelerate, or with a trainer that builds on it."""
     search = _Search(re.compile(r"\bAccelerator\(").search)
@@ -100,7 +121,9 @@ def _names_resilient(search: "_Search", words: list[str], directories: list[Path
     roots = [*(script.resolve().parent for script in scripts), *directories, *_paths(environ, directories[0])]
     search.roots = list(dict.fromkeys(roots))
     modules = [word for before, word in pairs if before == "-m"]
-    return search.finds([*scripts, *(file for name in modules for file in search.files(f"{name}.__main__"))])
+    imported = [search.files(f"{name}.__main__") for name in modules]
+    search.programs = {*scripts, *(files[-1] for files in imported if files)}
+    return search.finds([*scripts, *chain.from_iterable(imported)])
 
 
 def _shell_scripts(words: list[str], cwd: Path, environ: Environ) -> tuple[list[str], list[Path]]:
@@ -160,9 +183,13 @@ def _words(word: str) -> list[str]:
 def _paths(environ: Environ, cwd: Path) -> list[Path]:
     """Return the directories, other than the script's, that may contain the user's own modules."""
     given = [cwd / entry for entry in environ.get("PYTHONPATH", "").split(os.pathsep) if entry]
-    installed = tuple(map(os.path.realpath, (sys.prefix, sys.base_prefix, site.getusersitepackages())))
-    added = [Path(entry) for entry in sys.path[1:] if not os.path.realpath(entry).startswith(installed)]
+    added = [Path(entry) for entry in sys.path[1:] if not _is_installed(Path(entry))]
     return [*given, *added]
+
+
+def _is_installed(directory: Path) -> bool:
+    installed = tuple(map(os.path.realpath, (sys.prefix, sys.base_prefix, site.getusersitepackages())))
+    return os.path.realpath(directory).startswith(installed)
 
 
 def _is_decorated(source: str) -> bool:
@@ -224,6 +251,9 @@ class _Search:
 
     def __init__(self, is_use: Callable[[str], object] = _is_decorated) -> None:
         self.is_use = is_use
+        self.is_use_in_module = is_use
+        self.programs: set[Path] = set()
+        """The files that run as `__main__`."""
         self.roots: list[Path] = []
         self._seen: set[Path] = set()
         self._until = time.monotonic() + SECONDS
@@ -242,7 +272,8 @@ class _Search:
                 continue
             self._seen.add(path)
             source = _read(path)
-            if self.is_use(source):
+            is_use = self.is_use if path in self.programs else self.is_use_in_module
+            if is_use(source):
                 return True
             for module in _imports(source):
                 waiting += self._relative(module, path) if module.startswith(".") else self.files(module)
@@ -276,6 +307,40 @@ class _Search:
                 names = (installed.read_text("top_level.txt") or installed.name.replace("-", "_")).split()
                 directories |= dict.fromkeys(names, Path(str(installed.locate_file(""))))
         return directories
+
+
+class _MegatronSearch(_Search):
+    """Also follows editable installs and the program's own package, because these need not require perdure."""
+
+    def __init__(self) -> None:
+        super().__init__(megatron_names.in_program)
+        self.is_use_in_module = megatron_names.in_module
+        self.program_package = ""
+
+    def files(self, module: str) -> list[Path]:
+        parts = module.split(".")
+        first = parts[0]
+        # A checkout of Megatron may be beside the script, and each of its tools imports the module with `pretrain`.
+        if first in ("megatron", "perdure", *sys.stdlib_module_names) or not first.isidentifier():
+            return []
+        if found := super().files(module):
+            return found
+        home = _home_of(first)
+        if home is None or (_is_installed(home) and first != self.program_package):
+            return []
+        return list(_files_below(home, parts))
+
+
+def _home_of(package: str) -> Path | None:
+    """Return the directory from which this Python would import a top-level package, without importing it."""
+    try:
+        spec = find_spec(package)
+    except (ImportError, ValueError):
+        return None
+    if spec is None:
+        return None
+    place = next(iter(spec.submodule_search_locations or ()), spec.origin)
+    return Path(place).parent if place else None
 
 
 def _imports(source: str) -> Iterator[str]:

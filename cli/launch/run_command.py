@@ -19,7 +19,7 @@ from ...protocol.run_files.keys import KeysError, keys_from_environment
 from ...worker_runtime.agent import requirements
 from ...worker_runtime.agent.options import FORWARDED, AgentOptions
 from ...worker_runtime.agent.service import run_agent
-from ...worker_runtime.shared.environment_rules import check_environment, observe
+from ...worker_runtime.shared.environment_rules import Stack, check_environment, check_versions, observe
 from .. import configuration, early_signals
 from ..options import Parser
 from ..printing import print_note
@@ -42,7 +42,7 @@ def add_arguments(parser: Parser) -> None:
     parser.add_argument(
         "--plain",
         action=argparse.BooleanOptionalAction,
-        help="Treat COMMAND as an unmodified script, without @perdure.resilient. (default: detected from its source)",
+        help="Run COMMAND as an unmodified script, without any adapter. (default: detected from its source)",
     )
     framework_option.add_argument(parser)
     add_job_arguments(parser)
@@ -87,8 +87,8 @@ def main(args: argparse.Namespace) -> int:
         gpus = torchrun_options.visible_gpus(os.environ, os.listdir("/dev"))
         launch = nested_launchers.Launch(args.own_words, args.nproc, place.agents, gpus, args.framework)
         nested_launchers.check(command, launch, os.environ)
-        command, is_unmodified, lines = framework_option.apply(
-            args.framework, command, os.environ, is_unmodified=args.plain
+        command, is_unmodified, is_framework_detected, lines = framework_option.apply(
+            args.framework, command, os.environ, is_unmodified=args.plain, obstacle=_obstacle_to_adapter(args, stack)
         )
         notes += lines
         torchrun_options.check_virtual_local_rank(args, os.environ, is_unmodified=is_unmodified)
@@ -158,6 +158,7 @@ def main(args: argparse.Namespace) -> int:
         command=tuple(command),
         slots=args.nproc,
         is_unmodified=is_unmodified,
+        is_framework_detected=is_framework_detected,
         settings=settings,
         given=chosen.given,
         stack=stack,
@@ -187,6 +188,15 @@ def main(args: argparse.Namespace) -> int:
     code = run_agent(options)
     renamed: int | None = args.ft_no_restart_exit_code
     return renamed if renamed is not None and code == ExitCode.NO_PROGRESS else code
+
+
+def _obstacle_to_adapter(args: argparse.Namespace, stack: Stack) -> str | None:
+    """Return why the launch would be refused for any but an unmodified script, or None."""
+    if args.virtual_local_rank:
+        return "--virtual-local-rank hides the node's other GPUs"
+    if stack.cuda and (too_old := check_versions(stack)):
+        return f"{too_old[0].given} is too old"
+    return None
 
 
 def _argument_violations(nproc: int, place: AgentIdentity, command: list[str]) -> list[Violation]:

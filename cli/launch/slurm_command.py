@@ -150,7 +150,10 @@ def request_of(args: argparse.Namespace) -> JobRequest:
     for line in prefix_warnings(args.prefix, os.environ, has_srun_options=bool(args.srun)):
         print_note("slurm", line)
     # A framework's script names its directory itself.
-    if args.framework in (None, LOOP) and settings.save is None and settings.non_persistent_local_ckpt_dir is None:
+    has_framework = args.framework not in (None, LOOP) or framework_option.trains_with_megatron(
+        _as_run(program), os.environ
+    )
+    if not has_framework and settings.save is None and settings.non_persistent_local_ckpt_dir is None:
         needed = "--save DIR --save-interval N --most-recent-k 3"
         print_note("slurm", f"perdure saves no checkpoints in this job; to save them, add {needed}")
     srun = [f"{name}={value}" if value else name for name, value in args.srun]
@@ -159,6 +162,11 @@ def request_of(args: argparse.Namespace) -> JobRequest:
     return JobRequest(
         nodes, args.nproc, notice_s, program, knobs, options, dict(os.environ), *step, args.framework, args.prefix
     )
+
+
+def _as_run(program: list[str]) -> list[str]:
+    """Return the command with the Python that `perdure run` puts before a script."""
+    return ["python", *program] if program[0].endswith(".py") else program
 
 
 def segment_warnings(segment: str, nodes: int, reserves: int) -> Iterator[str]:
@@ -178,9 +186,8 @@ def check_program(args: argparse.Namespace, program: list[str]) -> None:
         print_note("slurm", line)
     if args.framework and front_ends.find(program):
         return
-    if not args.framework or program[0].endswith((".sh", "bash")):  # other programs may exist only on the nodes
-        for line in framework_option.apply(args.framework, program, os.environ, is_unmodified=None)[2]:
-            print_note("slurm", line)
+    for line in framework_option.check_batch_job(args.framework, program, os.environ):
+        print_note("slurm", line)
 
 
 def host_directories(srun: dict[str, str], settings: Settings, run_dir: str) -> list[str]:

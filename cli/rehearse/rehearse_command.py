@@ -53,7 +53,7 @@ def main(args: argparse.Namespace) -> int:
     if args.nproc is None:
         args.nproc = ranks
     if not nested_launchers.find(command):
-        command = framework_option.apply(args.framework, command, os.environ, is_unmodified=None)[0]
+        command = framework_option.apply(args.framework, command, os.environ, is_unmodified=None).words
     if wrong := list(_violations(args, command)):
         raise ConfigurationError(wrong)
     args.save = "/replaced-by-the-rehearsal"  # for the settings that need a directory

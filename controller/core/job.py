@@ -59,7 +59,7 @@ from .policies.nodes import (
     stalled_nodes,
     stragglers,
 )
-from .policies.processes import deaths, edited_code, failed_imports, preview, process_replacement, unkillable
+from .policies.processes import deaths, edited_code, failed_imports, preview, process_replacement, prologue, unkillable
 from .policies.requests import chaos, directory_move, script_requests
 from .policies.results import replica_mismatch, resume_checks, skips, stored_cases
 from .policies.retries import first_vote, optional_parts, overwrite_guard, stage_warm_up, teardown_hangs
@@ -200,6 +200,7 @@ _IN_EVERY_PHASE = (
     Rule(losses.log_overdue, when=lambda job: job.unlogged_losses),
     Rule(debuggers.end_if_quit_outside_round, when=lambda job: job.deaths),
     Rule(deaths.decide, when=lambda job: job.deaths),
+    Rule(prologue.raise_startup_timeout, when=prologue.is_longer_than_allowed),
     Rule(file_systems.review, when=lambda job: job.file_systems.needs_review),
     Rule(stalled_nodes.exclude_if_not_restarted, when=lambda job: _STALLED_NODE in job.timers, on_timer=_STALLED_NODE),
     Rule(risk.log_held_line, when=lambda job: job.risk.held, on_timer=Timer.RISK),
@@ -239,9 +240,10 @@ _IN_ONE_PHASE: dict[JobPhase, tuple[Rule, ...]] = {
         Rule(links.log_newcomers, on_timer=Timer.NEWCOMERS),
         Rule(failed_imports.decide, when=lambda job: job.failed_import),
         Rule(preview.announce),
+        Rule(prologue.review),
         Rule(preview.adopt_unmodified_script),
         Rule(forming.on_forming_timeout),
-        Rule(forming.start_after_elastic_wait),
+        Rule(forming.start_after_elastic_wait, when=lambda job: not prologue.is_running(job)),
         Rule(forming.start_when_complete),
     ),
     JobPhase.PLANNING: (

@@ -5,12 +5,14 @@ Importing this package imports neither torch nor Megatron.
 
 import os
 import sys
+from collections.abc import Callable
 
-from ...protocol.patching.internals import UnsupportedVersion
+from ...protocol.frameworks import DETECTED
+from ...protocol.patching.internals import Internals, UnsupportedVersion
 from ...protocol.patching.patches import PERMANENT
 from ...worker_runtime import NotSupervised, require
 from ...worker_runtime.training.rank_reads import watch_rank_reads
-from ...worker_runtime.training.script_group import watch_script_group
+from ...worker_runtime.training.script_group import run_unmodified, watch_script_group
 from .checkpoints.writer_choice import CheckpointManager, allow_manager
 from .log_files import guard_event_files
 from .overrides import watch_overrides
@@ -62,12 +64,36 @@ def install_when_imported() -> None:
 
 
 def _install_bridge(module: object) -> None:
-    from .bridge.pretrain import install
+    from .bridge.pretrain import REQUIRED, install
 
-    install()
+    if why := _why_unserved(REQUIRED):
+        run_unmodified(why)
+    else:
+        install()
 
 
 def _install_megatron_lm(module: object) -> None:
-    from .lm.pretrain import install
+    from .lm.pretrain import EVERYWHERE, REQUIRED, install
 
-    install()
+    owner = sys.modules.get("megatron.training.training", module)
+    why = _why_unserved(REQUIRED) if hasattr(owner, "pretrain") else None
+    if why is None:
+        install()
+        return
+
+    def pretrain(original: Callable[..., object], *args: object, **kwargs: object) -> object:
+        run_unmodified(why)
+        return original(*args, **kwargs)
+
+    # Only the call counts, because Bridge imports this package too.
+    PERMANENT.wrap(owner, "pretrain", pretrain, also_in=EVERYWHERE)
+
+
+def _why_unserved(required: tuple[Internals, ...]) -> str | None:
+    """Return what Megatron lacks, unless the user has asked for the adapter. Such a user gets UnsupportedVersion."""
+    if DETECTED not in os.environ:
+        return None
+    for internals in required:
+        if missing := internals.missing():
+            return f"this version of {internals.package} lacks {missing[0]}, which perdure's adapter needs"
+    return None

@@ -12,7 +12,7 @@ from collections.abc import Callable, Mapping, Sequence
 from functools import cache
 from typing import Any
 
-from ...protocol.control.script_requests import MEGATRON_BLOCKS, SCRIPT_SAVE
+from ...protocol.control.script_requests import MEGATRON_BLOCKS, PEER_WAIT, SCRIPT_SAVE
 from ...protocol.host.paths import absolute_path, is_same_directory
 from ...protocol.patching.patches import Patches, fields_of
 from ...worker_runtime import Round
@@ -116,6 +116,11 @@ def script_settings(blocks: Blocks) -> dict[str, Any]:
         settings["trainer_save_dir"] = absolute_path(checkpoint.save).replace("$", "$$")
     _add_implied(blocks, settings)
     return settings
+
+
+def peer_wait(dist: Any) -> dict[str, float]:
+    """Return the entry for `perdure.configure` with which a rank waits for slower ones as long as under torchrun."""
+    return {PEER_WAIT: max(60.0 * dist.distributed_timeout_minutes, ScriptGroup.timeout_s)}
 
 
 def _left_at_default(block: object) -> list[str]:

@@ -29,7 +29,10 @@ CONTINUES_PREVIOUS = "_continues_previous"
 """Like `LOADS_PREVIOUS`, for a function that also continues the previous one's steps."""
 RESIZABLE = "_resizable"
 """An entry of `ScriptSettings.values` for integrations: the name of a feature with which the job shrinks by default."""
+PEER_WAIT = "_peer_wait"
+"""An entry of `ScriptSettings.values` for Megatron: the seconds for which its ranks wait for each other."""
 MARKS = (
+    PEER_WAIT,
     RESIZABLE,
     OPTIONAL_SAVE,
     STANDBY_SAVE,

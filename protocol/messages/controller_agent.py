@@ -245,7 +245,8 @@ class Hello(msgspec.Struct, frozen=True, tag="hello", omit_defaults=True):
     port: A port held for the first round's store. An agent with one starts no process until it has a world size.
     min_agents: The smallest number of agents with which `--nnodes` lets the job train; 0 without that option.
     has_node_rank: `order` is the value of `--node-rank`, which no other node should have.
-    framework: The value of `--framework`; empty without that option.
+    framework: The framework whose adapter the ranks' command attaches, or an empty string.
+    is_framework_detected: The launcher has chosen that adapter, and the script may never use it.
     has_nvml: The ranks can use NVIDIA GPUs.
     cpus, gpus: How many of each the agent's ranks may use together.
     addresses: Those of the host's network interfaces, by which NCCL's errors may name this node.
@@ -280,6 +281,7 @@ class Hello(msgspec.Struct, frozen=True, tag="hello", omit_defaults=True):
     addresses: tuple[str, ...] = ()
     can_probe: bool = False
     import_advice: str = ""
+    is_framework_detected: bool = False
 
 
 class Report(msgspec.Struct, frozen=True, tag="report"):

@@ -48,6 +48,8 @@ class AgentOptions:
     """min_agents, has_node_rank: see `Hello`."""
     is_unmodified: bool = False
     """The command appears to be an unmodified script, which calls no resilient function."""
+    is_framework_detected: bool = False
+    """See `Hello`."""
     first_index: int = 0
     """The local rank of the first slot. Not 0 if a node has several agents."""
     controller: tuple[str, ...] = ()

@@ -1,5 +1,6 @@
 """Starts, watches and kills an agent's rank processes, and passes their exits to the machine."""
 
+import math
 import os
 import signal
 import socket
@@ -10,6 +11,7 @@ import trio
 from msgspec.structs import replace
 
 from ...protocol.control.script_requests import TRAINING_FIELDS
+from ...protocol.frameworks import DETECTED, OBSERVE
 from ...protocol.log_events.checkpoints import CheckpointsEvent
 from ...protocol.log_events.faults import KillEvent, LingersEvent, StandsEvent, UnkillableEvent
 from ...protocol.messages.agent_rank import (
@@ -19,7 +21,7 @@ from ...protocol.messages.agent_rank import (
 from ...protocol.messages.codec import encode_rank
 from ...protocol.messages.controller_agent import ExitRecord, Phase
 from ...protocol.messages.log_line import LogLine
-from ...protocol.names import LISTEN_ADDRESS, RESERVE, STORE_SECRET, Slot
+from ...protocol.names import LISTEN_ADDRESS, NO_ROUND, RESERVE, STORE_SECRET, Slot
 from ...protocol.reports.observation import OBSERVED
 from ...protocol.reports.position import Position
 from ...protocol.run_files.keys import store_secret
@@ -201,6 +203,7 @@ class RankSupervisor:
         environ = {
             **self.environment.base,
             **variables,
+            **self._detection_variables(action),
             **self._store_variables(),
             **self.environment.of_rank(index, log.error_file),
         }
@@ -231,12 +234,23 @@ class RankSupervisor:
             return action.environ
         return {**action.environ, OBSERVED: msgspec.json.encode(job.directive.spans).decode()}
 
+    def _detection_variables(self, action: Spawn) -> Environ:
+        """Return the variables of a process whose adapter the launcher has chosen."""
+        if not self._context.options.is_framework_detected:
+            return {}
+        variables = {DETECTED: OBSERVE if self._job.settings.observe_script else "1"}
+        if self._job.directive.round == NO_ROUND:  # restarts before `pretrain()` are no rounds
+            variables["TORCHELASTIC_RESTART_COUNT"] = str(action.generation - 1)
+        return variables
+
     async def _watch_first_store(self, process: RankProcess) -> None:
         """Report to the state machine if a new process opens the first round's store without a resilient function."""
         early = self._machine.table.early
         local = self._machine.slots[process.slot]
         settings = self._job.settings
         until = time.monotonic() + PROLOGUE_SHARE * min(settings.startup_timeout, settings.forming_timeout)
+        if self._context.options.is_framework_detected:
+            until = math.inf
 
         def expects_function() -> bool:
             return bool(process.beats.words[W_EXPECTS_FUNCTION]) and time.monotonic() < until

@@ -13,12 +13,15 @@ from functools import cache
 from importlib import import_module
 from typing import Any
 
+from ...protocol.frameworks import DETECTED, OBSERVE
 from ...protocol.messages.log_line import LogLine
 from ...protocol.patching.patches import PERMANENT, Call
+from ...protocol.reports.observation import OBSERVED
 from ..collectives.gloo import GlooConnections
 from ..collectives.hooks import HELPER, STORE, may_create_gloo, may_create_nccl
 from ..collectives.nccl_watchdog import NcclWatchdog
 from ..rank.link.supervision import NotSupervised, supervision
+from ..rank.observer import process as observer
 from ..rank.process_hooks import current_round
 from ..rank.reuse.leftover_groups import LeftoverGroups
 from ..shared.beat_page import W_EXPECTS_FUNCTION
@@ -31,6 +34,8 @@ class ScriptGroup:
     """Whether the script has joined the job's rendezvous outside of a round. It may have destroyed that group since."""
     timeout_s = 0.0
     """The longest timeout of the groups that the script has created."""
+    is_unmodified = False
+    """Whether the adapter has turned out not to serve the script."""
     _step_hook: Any = None
 
     @classmethod
@@ -56,7 +61,7 @@ class ScriptGroup:
     def note_rendezvous(cls, call: Call) -> None:
         """Keep the agent from taking the script for an unmodified one, until it trains outside of a round."""
         is_jobs_store = str(call.get(1, "port")) == os.environ.get("MASTER_PORT")
-        if cls.has_joined or current_round() is not None or not is_jobs_store:
+        if cls.has_joined or cls.is_unmodified or current_round() is not None or not is_jobs_store:
             return
         with suppress(NotSupervised):
             supervision().page.words[W_EXPECTS_FUNCTION] = 1
@@ -86,6 +91,17 @@ def watch_script_group() -> None:
     PERMANENT.when_imported(HELPER[0], watch_groups)
 
 
+def run_unmodified(why: str) -> None:
+    """Let the script go on as an unmodified one, because the adapter that the launcher has chosen cannot serve it."""
+    ScriptGroup.is_unmodified = True
+    _note_training()
+    if os.environ.get("RANK") == "0" and os.environ.get("PERDURE_GENERATION") == "1":
+        print(f"perdure: the script runs unmodified, because {why}", file=sys.stderr)
+    if os.environ.get(DETECTED) == OBSERVE:
+        os.environ.setdefault(OBSERVED, "[]")  # the first round has no earlier ones
+        observer.start()
+
+
 def _note_training(*arguments: object) -> None:
     with suppress(NotSupervised):
         supervision().page.words[W_EXPECTS_FUNCTION] = 0
@@ -93,7 +109,7 @@ def _note_training(*arguments: object) -> None:
 
 def _create_group(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
     """Create a group so that the abort of a later round finds its gloo connections, and precedes NCCL's watchdog."""
-    if current_round() is not None:
+    if current_round() is not None or ScriptGroup.is_unmodified:
         return original(*args, **kwargs)
     if isinstance(timeout := kwargs.get("timeout"), timedelta):
         ScriptGroup.timeout_s = max(ScriptGroup.timeout_s, timeout.total_seconds())

@@ -346,6 +346,8 @@ def _record_exit(job: JobState, record: SlotRecord, exit: ExitRecord) -> None:
             job.round.faults.add(fault, rank, job.now)
     elif rank is not None:
         _record_rank_exit(job, record, rank, fault, exit)
+    elif exit.code == 0 and job.phase is JobPhase.FORMING and record.agent.is_framework_detected:
+        return  # the script need not call `pretrain()`
     elif not exit.killed_by and not _was_known(job, record, fault):
         _log_exit(job, record, fault)
 

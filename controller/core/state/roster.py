@@ -15,6 +15,7 @@ from ....protocol.messages.controller_agent import Hello, SlotPhase, SlotState
 from ....protocol.names import NO_ROUND, AgentName, Slot
 from ....protocol.reports.node_health import HealthFinding, NodeHealth, Problem
 from ....protocol.reports.reuse import Reuse
+from .prologue import Prologue
 
 
 class SlotStatus(str, Enum):
@@ -136,6 +137,7 @@ class AgentRecord:
         self.program = hello.program
         self.arguments = hello.arguments
         self.framework = hello.framework
+        self.is_framework_detected = hello.is_framework_detected
         self.has_nvml = hello.has_nvml
         self.can_probe = hello.can_probe
         self.import_advice = hello.import_advice
@@ -366,6 +368,7 @@ class Roster:
         """Increases whenever an agent joins, leaves, is drained, or changes its checkpoint daemon's address."""
         self.wants_preview = False
         """Whether an agent waits for a preview of the first round before it starts its processes."""
+        self.prologue = Prologue()
         self.census = Census()
         self.attached: set[AgentRecord] = set()
         self.away: set[AgentRecord] = set()

@@ -40,13 +40,21 @@ from ..log_files import guard_progress_log
 from ..overrides import complete_overrides
 from ..progress import EVAL_HOOKS, SAVE_HOOKS, SIGNAL_HANDLER, LoopProgress, refuse_nesting
 from ..protocols import BridgeGlobals, Config
-from ..reruns import install_reruns
-from ..settings import adopt_job_settings, first_start_time, in_rounds, is_enabled, script_settings, warn_once
+from ..reruns import RERUNS, install_reruns
+from ..settings import (
+    adopt_job_settings,
+    first_start_time,
+    in_rounds,
+    is_enabled,
+    peer_wait,
+    script_settings,
+    warn_once,
+)
 from ..skips import skip_steps
 from ..tested_versions import BRIDGES
 from ..training_fields import FIELDS, TrainingFields, use_jobs_paths
 from ..world_sizes import allowed_sizes
-from .checkpointing import Bridge, checkpoints_of
+from .checkpointing import CHECKPOINT_INTERNALS, Bridge, checkpoints_of
 from .warm_up import warm_up_stages
 
 TRAINING = "megatron.bridge.training"
@@ -72,6 +80,8 @@ ASYNC_WORKERS = Internals(
     {f"{TRAINING}.state": members("GlobalState", "async_calls_queue initialize_async_checkpoint_worker")},
     ADVICE,
 )
+REQUIRED = (BRIDGE, SAVE_SECTION, ASYNC_WORKERS, CHECKPOINT_INTERNALS, RERUNS)
+"""All that a round may require, depending on the configuration."""
 OPTIONAL_INTERNALS = ("_cleanup_after_pretrain_failure", "_tensorboard_logger")
 BLOCKS = ("ft", "nvrx_straggler", "inprocess_restart", "rerun_state_machine", "train", "checkpoint")
 NVLS = "NCCL_NVLS_ENABLE"
@@ -147,7 +157,9 @@ def _run_resiliently(
     sizes = allowed_sizes(*(getattr(config, name, None) for name in ("model", "train", "validation", "ddp", "dist")))
     call_checkpoints = checkpoints_of(config, given.get("callback_manager"))
     fields = TrainingFields({name: getattr(config, name, None) for name in FIELDS}, config.checkpoint.save)
-    configure(script_settings(blocks) | sizes | call_checkpoints.settings() | fields.settings())
+    configure(
+        script_settings(blocks) | peer_wait(config.dist) | sizes | call_checkpoints.settings() | fields.settings()
+    )
     first_size = first_world_size()
     baseline = ConfigBaseline(config)
 

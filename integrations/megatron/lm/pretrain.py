@@ -44,13 +44,13 @@ from ..features import log_features
 from ..log_files import guard_progress_log
 from ..progress import EVAL_HOOKS, SAVE_HOOKS, SIGNAL_HANDLER, STEP_HOOKS, LoopProgress, refuse_nesting
 from ..protocols import Config
-from ..reruns import install_reruns
-from ..settings import Blocks, adopt_job_settings, first_start_time, in_rounds, is_enabled, script_settings
+from ..reruns import RERUNS, install_reruns
+from ..settings import Blocks, adopt_job_settings, first_start_time, in_rounds, is_enabled, peer_wait, script_settings
 from ..skips import skip_steps
 from ..tested_versions import MEGATRON_LMS
 from ..training_fields import FIELDS, TrainingFields, use_jobs_paths
 from ..world_sizes import allowed_sizes
-from .checkpointing import MegatronLM, checkpoints_of, is_frozen
+from .checkpointing import CHECKPOINT_INTERNALS, MegatronLM, checkpoints_of, is_frozen
 from .options import TRAINING, as_bridge_config, global_variable
 from .steps import finished_steps, last_step
 
@@ -75,6 +75,8 @@ MEGATRON_LM = Internals(
     },
     f"Use a version that perdure is tested with ({MEGATRON_LMS}), or run without perdure.megatron",
 )
+REQUIRED = (MEGATRON_LM, CHECKPOINT_INTERNALS, RERUNS)
+"""All that a round may require, depending on the options."""
 OPTIONAL_INTERNALS = ("_GLOBAL_TRAIN_STATE", "_TRAIN_START_TIME")
 EVERYWHERE = ("megatron", "__main__")
 LOADER_REMEDY = (
@@ -156,6 +158,7 @@ class _Pretraining:
         self._first_size = first_world_size()
         self._fields = TrainingFields({name: getattr(config, name) for name in FIELDS}, config.checkpoint.save)
         self.settings = script_settings(blocks) | self._fields.settings() | self._size_settings(arguments)
+        self.settings |= peer_wait(config.dist)
         self._call_checkpoints: CallCheckpoints | None = None
         if not is_frozen(config):
             self._call_checkpoints = checkpoints_of(config, self._container, given, self._callbacks)

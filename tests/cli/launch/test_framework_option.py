@@ -1,6 +1,8 @@
 """The option --framework, and the line that suggests it."""
 
 import shlex
+import subprocess
+import sys
 
 import pytest
 
@@ -11,7 +13,8 @@ from perdure.protocol.frameworks import RUNNER, framework_of, script_arguments
 
 
 def apply(command, framework="lightning", plain=None, path=""):
-    return framework_option.apply(framework, shlex.split(command), {"PATH": str(path)}, is_unmodified=plain)
+    chosen = framework_option.apply(framework, shlex.split(command), {"PATH": str(path)}, is_unmodified=plain)
+    return chosen.words, chosen.is_unmodified, list(chosen.notes)
 
 
 @pytest.mark.parametrize(
@@ -33,7 +36,7 @@ def test_the_runner_goes_between_python_and_the_program(command, expected, tmp_p
 @pytest.mark.parametrize(("command", "plain"), [("bash t.sh", None), ("python", None), ("python t.py", True)])
 def test_what_cannot_be_attached_is_refused(command, plain):
     with pytest.raises(ConfigurationError, match="--framework"):
-        apply(command, plain=plain)
+        apply(command, plain=plain, path="/bin")
 
 
 @pytest.mark.parametrize(
@@ -43,7 +46,7 @@ def test_what_cannot_be_attached_is_refused(command, plain):
         ("from trl import SFTTrainer", "huggingface"),
         ("import os\nfrom lightning.pytorch.cli import LightningCLI", "lightning"),
         ("from torchtitan.train import main", "torchtitan"),
-        ("from megatron.training import pretrain", "megatron"),
+        ("from megatron.bridge import AutoBridge", None),
         ("from transformers import AutoModel", None),
     ],
 )
@@ -109,3 +112,88 @@ def test_the_option_loop_overrules_a_decorator_in_an_imported_module(tmp_path):
     (tmp_path / "t.py").write_text(f"import other\n{LOOPS}")
     (tmp_path / "other.py").write_text("from perdure import resilient")
     assert framework_of(apply(f"python {tmp_path}/t.py", "loop")[0]) == "loop"
+
+
+PRETRAIN = "from megatron.bridge.training.pretrain import pretrain\n"
+PRETRAIN_GPT = (
+    "from megatron.training import pretrain\ndef model(): ...\nif __name__ == '__main__':\n    pretrain(model)"
+)
+
+
+def detect(words, *, plain=None, **more):
+    return framework_option.apply(None, [sys.executable, *words.split()], {}, is_unmodified=plain, **more)
+
+
+@pytest.mark.parametrize(
+    "source",
+    [
+        PRETRAIN,
+        "from megatron.bridge.training.finetune import finetune as fit\nfit()",
+        "from megatron.bridge.training import pretrain as module\nmodule.pretrain()",
+        "import megatron.bridge.training.pretrain\nmegatron.bridge.training.pretrain.pretrain()",
+        "def main():\n    from megatron.training import (\n        get_args,\n        pretrain,\n    )",
+        "import megatron.training as mt\nmt.pretrain()",
+        "from megatron import training\ntraining.training.pretrain()",
+        "from megatron.training import *\npretrain()",
+        "import importlib\nimportlib.import_module('megatron.bridge.training.finetune').finetune()",
+    ],
+)
+@pytest.mark.parametrize("program", ["engine.py", "-m engine", "scripts/main.py", "-m project.main"])
+def test_a_script_that_names_pretrain_gets_megatrons_adapter(source, program, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "engine.py").write_text(source)
+    for package in ("scripts", "project"):
+        (tmp_path / package).mkdir()
+        (tmp_path / package / "main.py").write_text("import engine")
+    chosen = detect(f"{program} --lr 1")
+    assert chosen.words == [sys.executable, "-m", RUNNER, "megatron", *program.split(), "--lr", "1"]
+    assert (chosen.is_unmodified, chosen.is_framework_detected, list(chosen.notes)) == (False, True, [])
+    assert detect(program, plain=True).is_unmodified
+
+
+@pytest.mark.parametrize(
+    "source",
+    [
+        "from megatron.bridge import AutoBridge  # converts the weights for pretrain",
+        "from megatron.bridge.training.pretrain_megatron_mimo import pretrain_megatron_mimo",
+        "from megatron.bridge.training.pretrain import _maybe_destroy_process_group",
+        "from megatron.training import get_args\ndef pretrain(): ...\npretrain()",
+        "from pretrain_gpt import model",
+    ],
+)
+def test_any_other_script_stays_unmodified_also_in_a_checkout_of_megatron(source, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "megatron/training").mkdir(parents=True)
+    (tmp_path / "megatron/training/__init__.py").write_text("from megatron.training.training import pretrain")
+    (tmp_path / "pretrain_gpt.py").write_text(PRETRAIN_GPT)
+    (tmp_path / "tool.py").write_text(source)
+    chosen = detect("tool.py --script pretrain_gpt.py")
+    assert (chosen.is_unmodified, framework_of(chosen.words), list(chosen.notes)) == (True, "", [])
+    assert detect("-m pretrain_gpt").is_framework_detected
+
+
+def test_a_launch_that_cannot_have_the_adapter_stays_unmodified(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "t.py").write_text(PRETRAIN)
+    assert detect("t.py", obstacle="torch 2.7 is too old").is_unmodified
+    subprocess.run([sys.executable, "-m", "venv", "--without-pip", "other"], check=True, timeout=60)
+    words, plain, (note,) = apply("other/bin/python t.py", None)
+    assert (words, plain) == (["other/bin/python", "t.py"], True)
+    assert "not installed for other/bin/python" in note
+
+
+def test_the_batch_script_of_a_megatron_job_needs_no_option(tmp_path, monkeypatch, capsys):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("PATH", "")
+    (tmp_path / "t.py").write_text(PRETRAIN)
+    assert main(["slurm", "t.py"]) == 0
+    printed = capsys.readouterr()
+    assert "--framework" not in printed.out + printed.err
+    assert "saves no checkpoints" not in printed.err
+
+
+@pytest.mark.parametrize(("command", "framework"), [("t.py", None), ("t.py", "megatron"), ("bin/t", "lightning")])
+def test_a_script_that_does_not_exist_is_named(command, framework, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    with pytest.raises(ConfigurationError, match=f"{command} does not exist"):
+        apply(command, framework)

@@ -23,7 +23,7 @@ pytestmark = [pytest.mark.slurm, pytest.mark.timed, pytest.mark.stub]
 BATCH_SCRIPT = r"""#!/bin/bash
 #SBATCH --nodes=4 --ntasks-per-node=1 --no-kill --requeue --open-mode=append
 srun --no-kill --kill-on-bad-exit=0 \
-    perdure run --framework megatron --nproc 1 --active-world-size 2 --soft-timeout 30 --standby-interval 1 \
+    perdure run --nproc 1 --active-world-size 2 --soft-timeout 30 --standby-interval 1 \
     --run-dir run --network-interface lo train.py "$1" || perdure requeue --run-dir run --exit-code $?
 """
 """Two nodes are spares. The interval of the standby checkpoints is fixed, so that no measured time decides a step."""
@@ -46,7 +46,7 @@ ROOT_CAUSES = [
 """The rank, the kind and a part of the description of each fault before the loss of a node."""
 LINE_WITHOUT_SPARE = """
     srun --nodes=2 --ntasks-per-node=1 --kill-on-bad-exit=0
-    perdure run --framework megatron --nproc 1 --standby-interval 1 --run-dir run --network-interface lo train.py
+    perdure run --nproc 1 --standby-interval 1 --run-dir run --network-interface lo train.py
 """
 EVENTS_IN_EVALUATIONS = [
     "raise:1:3",

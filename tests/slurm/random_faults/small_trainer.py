@@ -1,7 +1,4 @@
-"""Trains a small model with DDP on CPUs for STEPS steps. It also runs under torchrun.
-
-Unlike `perdure.steps`, the decorator works with the README's `--framework megatron`.
-"""
+"""Trains a small model with DDP on CPUs for STEPS steps. It also runs under torchrun."""
 
 import os
 

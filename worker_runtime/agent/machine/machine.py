@@ -65,6 +65,7 @@ class AgentMachine:
         first_index: int = 0,
         *,
         is_unmodified: bool = False,
+        is_framework_detected: bool = False,
         order: int | None = None,
         evictable: bool = False,
         in_batch_job: bool = False,
@@ -76,6 +77,7 @@ class AgentMachine:
             slots: The number of slots.
             first_index: The local rank of the first slot. Not 0 if a node has several agents.
             is_unmodified: The program appears to be an unmodified script; see `unmodified.py`.
+            is_framework_detected: See `Hello`.
             order: See `ControllerWatch`.
             evictable: SIGTERM drains this node if `on_sigterm` is `auto`.
             in_batch_job: See `GraceEnd`.
@@ -91,7 +93,9 @@ class AgentMachine:
         self.slots = self.table.slots
         self._controller = ControllerWatch(order)
         self._probes = DirectoryProbes(agent, directories, self.job, self._controller, self._outbox)
-        self._watchdog = SlotWatchdog(self.job, self.table, self._probes, self._outbox)
+        self._watchdog = SlotWatchdog(
+            self.job, self.table, self._probes, self._outbox, times_first_start=not is_framework_detected
+        )
         self._shutdown = Shutdown(self.job, self.table, self._controller, self._outbox)
 
     @property

@@ -7,6 +7,7 @@ import msgspec
 
 from ....protocol.faults import ExpiredTimeout, FaultKind, TimeoutSituation
 from ....protocol.messages.controller_agent import Phase, SlotPhase
+from ....protocol.names import NO_ROUND
 from ....protocol.reports.debugger import DebuggerState
 from ....protocol.settings import OFF
 from . import held_gil
@@ -27,7 +28,11 @@ SAMPLE_GAP_S = 3.0
 class SlotWatchdog:
     """Enforces the hang, startup, recovery and exit timeouts of the slots in `table`. Adds its actions to `outbox`."""
 
-    def __init__(self, job: DesiredState, table: SlotTable, probes: DirectoryProbes, outbox: Outbox) -> None:
+    def __init__(
+        self, job: DesiredState, table: SlotTable, probes: DirectoryProbes, outbox: Outbox, *, times_first_start: bool
+    ) -> None:
+        """times_first_start: `startup_timeout` applies before the first round too."""
+        self._times_first_start = times_first_start
         self._job = job
         self._table = table
         self._probes = probes
@@ -161,6 +166,8 @@ class SlotWatchdog:
 
     def _startup_deadline(self, local: LocalSlot) -> float | None:
         if local.phase is not SlotPhase.STARTING or local.killing:
+            return None
+        if self._job.directive.round == NO_ROUND and not self._times_first_start:
             return None
         return local.spawned + self._job.settings.startup_timeout
 

@@ -13,7 +13,7 @@ from ...state import wording
 from ...state.job_state import Death, ExitCause, JobState
 from ...state.phase import ENDING, JobPhase
 from ...state.script_errors import is_deterministic_error
-from . import failed_imports, fixed_ranks
+from . import failed_imports, fixed_ranks, prologue
 
 START_FAILURES_LIMIT = 2
 """How many consecutive failed starts a slot may have. After one more it stays empty."""
@@ -26,14 +26,15 @@ _AFTER_POLICY = len(POLICY_CODES)
 
 def decide(job: JobState) -> bool:
     """End the job or respawn processes in response to new process deaths. Runs in every phase of the job."""
-    deaths = job.deaths
+    phase = job.phase
+    deaths = prologue.restart_after(job, job.deaths)
     job.deaths = []
     exit_causes = [exit_cause for death in deaths if (exit_cause := _exit_cause_of(job, death)) is not None]
     if exit_causes:
         return _end(job, min(exit_causes))
     for death in deaths:
         _replace(job, death)
-    return False
+    return job.phase is not phase
 
 
 def _end(job: JobState, exit_cause: ExitCause) -> bool:

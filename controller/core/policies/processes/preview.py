@@ -145,7 +145,8 @@ def adopt_unmodified_script(job: JobState) -> bool:
         record.take(replace(state, phase=SlotPhase.AT_BARRIER, plain=True, change=state.change + 1))
     job.unmodified_script = True
     job.log(ProgramEvent("the script has opened its rendezvous outside perdure's control: it runs unmodified"))
-    if framework := job.preview.assignments[0].agent.framework:
-        text = f"{way_in(framework)} has no effect on a script that runs unmodified"
-        job.log(ProgramEvent(f"{text}; {advice_on_lost_adapter(framework)}", level="warning"))
+    agent = job.preview.assignments[0].agent
+    if agent.framework and not agent.is_framework_detected:
+        text = f"{way_in(agent.framework)} has no effect on a script that runs unmodified"
+        job.log(ProgramEvent(f"{text}; {advice_on_lost_adapter(agent.framework)}", level="warning"))
     return True
