@@ -119,7 +119,7 @@ def section_timeouts(launch: Launch) -> list[str]:
 
 
 def perdure(launch: Launch) -> list[str]:
-    readme = ["--framework=megatron", "--nproc=1", f"--active-world-size={RANKS}"]
+    readme = ["--nproc=1", f"--active-world-size={RANKS}"]
     readme.append("--replication=1")
     from_slurm = ["--job=bridge", "--run-dir=run", f"--nnodes={NODES}", f"--node-rank={launch.index}"]
     return ["-m", "perdure.bin.main", "run", *readme, *from_slurm, *section_timeouts(launch)]

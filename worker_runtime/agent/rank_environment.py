@@ -42,7 +42,7 @@ class RankEnvironment:
     def settle(self, settings: Settings) -> list[LogLine]:
         """Compute the ranks' common environment, `base`, before the first process starts. Return the lines to log."""
         options = self._options
-        if options.is_unmodified:
+        if options.is_unmodified or options.is_framework_detected:
             self.base = TORCHRUN_DEFAULTS | self._common
         else:
             self.base = self._common | nccl_defaults(options.environ, options.stack, settings)

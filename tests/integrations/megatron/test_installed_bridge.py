@@ -24,7 +24,7 @@ START_S = 900
 NODES = ("n0", "n1", "n2")
 RECIPE = (str(SCRIPT), *TINY_RECIPE, "train.train_iters=16")
 EVENTS = ("raise:1:4", "kill:0:8", "hold:0:12", "hold:1:12")
-README_LINE = ("--framework=megatron", "--nproc=1", "--active-world-size=2", "--replication=1")
+README_LINE = ("--nproc=1", "--active-world-size=2", "--replication=1")
 
 
 @pytest.fixture
