@@ -6,10 +6,11 @@ marks are neither read nor written.
 """
 
 import os
+import re
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
-from contextlib import closing
+from contextlib import closing, suppress
 from itertools import islice, takewhile
 
 import msgspec
@@ -24,13 +25,14 @@ from ..format.names import DCP_METADATA, MANIFEST, MCORE_METADATA, committed_ste
 from ..format.pieces import COMMON
 from ..format.shards import read_commit_file, read_manifest, read_sidecar
 from ..format.side_files import verify_archives
-from ..format.sidecar import CHUNK, BadFormat, Manifest, Sidecar, checkpoint_digest, digest_of
+from ..format.sidecar import CHUNK, BadFormat, DataFile, Manifest, Sidecar, checkpoint_digest, digest_of
 from ..storage.commits.found import FoundKind
 from ..storage.commits.stores import checkpoint_store
 from ..storage.location import Location, storage
 
 THREADS = 8
 """The most cores that a verification keeps busy."""
+_DATA_NAME = re.compile(r"__(?P<rank>\d+)_\d+\.distcp")
 
 
 class ReadProgress(msgspec.Struct, frozen=True):
@@ -151,6 +153,41 @@ def _verify_belonging(sidecars: list[Sidecar], manifest: Manifest) -> list[str]:
 
 
 # ---- data files -----------------------------------------------------------------------------------------------
+
+
+class PartialVerification:
+    """Verifies the parts of a checkpoint that another program reads, each chunk only once.
+
+    A file whose sidecar is missing or damaged is not verified, because that program can do without sidecars.
+    """
+
+    def __init__(self, directory: Location) -> None:
+        self._directory = directory
+        self._files: dict[str, DataFile | None] = {}
+        self._verified: set[tuple[str, int]] = set()
+
+    def problem_in(self, name: str, offset: int, length: int) -> str | None:
+        """Describe a corrupt chunk that overlaps this range of a data file, or return None. Raises OSError."""
+        if name not in self._files:
+            self._describe(name)
+        file = self._files[name]
+        if file is None:
+            return None
+        for index in range(offset // CHUNK, min(-(-(offset + length) // CHUNK), len(file.digests))):
+            if (name, index) in self._verified:
+                continue
+            at = index * CHUNK
+            if problem := _verify_chunk(self._directory / name, at, min(CHUNK, file.size - at), file.digests[index]):
+                return problem
+            self._verified.add((name, index))
+        return None
+
+    def _describe(self, name: str) -> None:
+        self._files[name] = None
+        if match := _DATA_NAME.fullmatch(name):
+            with suppress(FileNotFoundError, BadFormat):
+                sidecar = read_sidecar(self._directory, int(match["rank"])).sidecar
+                self._files |= {data_name(sidecar.rank, number): file for number, file in enumerate(sidecar.files)}
 
 
 def _verify_data(directory: Location, sidecars: list[Sidecar]) -> Iterator[ReadProgress]:

@@ -40,6 +40,7 @@ from ..checkpoints.perdure_writer.version_checks import (
 )
 from ..checkpoints.perdure_writer.writer import PerdureWriter
 from ..checkpoints.resume.loading import WITHOUT_FILES
+from ..checkpoints.resume.verified_reads import verify_reads
 from ..checkpoints.round_setup import CallCheckpoints, RoundCheckpoints
 from ..checkpoints.standbys.eligibility import StandbySupport, has_external_loader, standby_support
 from ..checkpoints.standbys.local_save import stateful_loader
@@ -47,6 +48,7 @@ from ..checkpoints.writer_choice import MANAGER, REQUIRED, TESTED, WriterChoice,
 from ..protocols import BridgeGlobals, Config, SaveQueue, TrainContext
 from ..tested_versions import BRIDGES, BRIDGES_WITH_WRITER
 from .energon import correct_early_states
+from .router_buffers import RouterBuffers
 from .state import STATE_SEAMS, BridgeState
 
 TRAIN = "megatron.bridge.training.train"
@@ -159,6 +161,7 @@ class Bridge(Framework):
         self._state = state
         self._callbacks = callbacks
         self._bridge: Any = import_module(CHECKPOINTING)
+        self._router_buffers = RouterBuffers()
 
     @property
     def step(self) -> int:
@@ -188,7 +191,9 @@ class Bridge(Framework):
         self.config.train.exit_signal_handler = True
 
     def origin(self, round: Round, *, repeat: int, call: int) -> Origin:
-        return origin_of(self.config, repeat, f"{round.attempt_id:x}/{call}", round.settings.rollback_id)
+        origin = origin_of(self.config, repeat, f"{round.attempt_id:x}/{call}", round.settings.rollback_id)
+        origin.has_router_buffers = self.config.peft is not None
+        return origin
 
     def checkpoints_at_urls(self, current: Origin) -> list[ResumeCandidate]:
         bridge = self._bridge
@@ -259,6 +264,12 @@ class Bridge(Framework):
 
     # ---- Bridge's functions ---------------------------------------------------------------------------------------
 
+    def guard_loads(self, checkpoints: RoundCheckpoints | None, patches: Patches) -> None:
+        """Make Bridge load intact and complete weights until `patches` ends, even in a round that saves nothing."""
+        verify_reads(patches, None if checkpoints is None else checkpoints.load)
+        if self.config.peft is not None:
+            self._router_buffers.connect(patches)
+
     def connect(self, checkpoints: RoundCheckpoints, patches: Patches) -> None:
         """Route Bridge's functions to `checkpoints` until `patches` ends. Raises UnsupportedVersion."""
         CHECKPOINT_INTERNALS.require()
@@ -315,7 +326,8 @@ class Bridge(Framework):
             return original(*args, **kwargs)
         model = argument(original, "model", args, kwargs)
         scheduler = argument(original, "opt_param_scheduler", args, kwargs)
-        with timed_restore():
+        assert load.chosen is not None
+        with timed_restore(), self._router_buffers.resuming_from(load.chosen):
             result = load.run(partial(original, *args, **kwargs), model, scheduler)
         context: dict[str, Any] = argument(original, "checkpointing_context", args, kwargs) or {}
         if loader_states := context.get("dataloader_state_dir"):  # those of all kinds of checkpoints are in `save`

@@ -6,14 +6,10 @@ Only a missing file or wrong contents count as damage. Any other file system err
 import hashlib
 import io
 import os
-import pickle
 import shutil
-import zipfile
-from collections import defaultdict
 from contextlib import suppress
 from itertools import filterfalse
 from pathlib import Path
-from typing import Any
 
 import torch
 
@@ -34,6 +30,7 @@ from ....checkpoint_io.format.names import (
 from ....checkpoint_io.format.overwritten import is_overwritten
 from ....checkpoint_io.format.pieces import COMMON, COMMON_ENTRY
 from ....checkpoint_io.format.shards import read_manifest, sidecar_ranks
+from ....checkpoint_io.format.torch_records import Crcs, compare_crcs, compare_file, records_by_file, whole_file
 from ....checkpoint_io.storage.commits.tracker import copy_train_state, read_tracker
 from ....protocol.host.files import sync_directory, write_atomic
 from ....protocol.host.limited_reads import FileTooLarge, read_limited
@@ -49,6 +46,8 @@ LAST_FILES = (RUN_CONFIG, ORIGIN_FILE)
 """Either of these files shows that a checkpoint was written to its end."""
 LOAD_FAILED = ".perdure-load-failed"
 """Marks a checkpoint whose contents are verified before it is loaded again."""
+RANK_PREFIX = "mp_rank_"
+"""In Megatron-LM's format `torch`, each model-parallel rank has a directory whose name begins like this."""
 SUPERSEDED = "superseded"
 RELEASE = "release"
 """The name of a checkpoint that has only weights."""
@@ -167,7 +166,7 @@ def initial_weights(root: Path) -> str | None:
 
 def has_unlisted_files(checkpoint: Path) -> bool:
     """Whether a checkpoint has one of Megatron-LM's older formats, `torch` or `zarr`, which have no `DCP_METADATA`."""
-    return any(checkpoint.glob("mp_rank_*")) or any(checkpoint.glob("*/.zarray"))
+    return any(checkpoint.glob(f"{RANK_PREFIX}*")) or any(checkpoint.glob("*/.zarray"))
 
 
 def is_complete(checkpoint: Path) -> bool:
@@ -208,7 +207,7 @@ def visible_damage(checkpoint: Path) -> str | None:
 def _damaged_small_file(checkpoint: Path) -> str | None:
     for name in _required_files(checkpoint):
         content = (checkpoint / name).read_bytes()
-        if not content or (name.endswith(".pt") and not _is_intact_archive(content)):
+        if not content or (name.endswith(".pt") and compare_crcs(io.BytesIO(content)) is Crcs.DIFFER):
             return f"{name} is truncated or corrupt"
     return None
 
@@ -219,7 +218,7 @@ def _damaged_shard(checkpoint: Path) -> str | None:
         if found.unsure and not found.bad:
             raise OSError(f"{checkpoint} cannot be read now: {found.why}")
         return None if found.usable else found.why
-    for name, records in _records_by_file(checkpoint).items():
+    for name, records in records_by_file(checkpoint).items():
         size = (checkpoint / name).stat().st_size
         needed = max(offset + length for offset, length in records)
         if size < needed:
@@ -255,35 +254,16 @@ def content_damage(checkpoint: Path, rank: int, world_size: int) -> str | None:
     if is_perdures(checkpoint):
         shards = range(rank, read_manifest(checkpoint).world_size, world_size)
         return next((problem for shard in shards for problem in verify_shard(checkpoint, shard)), None)
-    for name, records in sorted(_records_by_file(checkpoint).items())[rank::world_size]:
-        with open(checkpoint / name, "rb") as file:
-            for offset, length in sorted(records):
-                file.seek(offset)
-                if not _is_intact_archive(file.read(length)):
-                    return f"{name} is corrupt in bytes {offset} to {offset + length}"
+    if (checkpoint / DCP_METADATA).exists():
+        files = records_by_file(checkpoint)
+    else:
+        paths = checkpoint.glob(f"{RANK_PREFIX}*/*.pt")
+        files = {str(path.relative_to(checkpoint)): whole_file(path) for path in paths}
+    for name in sorted(files)[rank::world_size]:
+        for record, crcs in compare_file(checkpoint / name, files[name]):
+            if crcs is Crcs.DIFFER:
+                return record.described_as_corrupt(name)
     return None
-
-
-def _records_by_file(checkpoint: Path) -> dict[str, list[tuple[int, int]]]:
-    """Return the offset and length of each record in each shard. Megatron is about to unpickle the same file."""
-    content = (checkpoint / DCP_METADATA).read_bytes()
-    try:
-        places: list[Any] = list(pickle.loads(content).storage_data.values())
-    except (pickle.UnpicklingError, EOFError) as error:
-        raise ValueError(f"{DCP_METADATA}: {error}") from error
-    records = defaultdict[str, list[tuple[int, int]]](list)
-    for place in places:
-        records[place.relative_path].append((place.offset, place.length))
-    return records
-
-
-def _is_intact_archive(content: bytes) -> bool:
-    """Check the CRCs in the output of `torch.save`, unless torch was set to omit them."""
-    try:
-        with zipfile.ZipFile(io.BytesIO(content)) as archive:
-            return not any(member.CRC for member in archive.infolist()) or archive.testzip() is None
-    except (zipfile.BadZipFile, ValueError, EOFError, RuntimeError):
-        return False
 
 
 # ---- making room ------------------------------------------------------------------------------------------------

@@ -112,12 +112,12 @@ class MegatronFormat(NativeCheckpointFormat[ResumeCandidate]):
     # ---- validating -----------------------------------------------------------------------------------------------
 
     def validate(self, checkpoint: ResumeCandidate) -> bool:
-        """Verify the checksums that Megatron ignores: those of perdure's writer, and all after a failed load."""
+        """Verify a checkpoint of perdure's writer. One of Megatron's is verified as it loads, unless it is suspect."""
         round = self._round
         if not checkpoint.root or is_url(checkpoint.root):
             return True
         path = checkpoint.path
-        if not from_rank_zero(partial(_needs_verification, path)):
+        if not from_rank_zero(partial(self._needs_verification, path)):
             return True
         why = _verify(round, path)
         if round.rank == 0 and why:
@@ -125,6 +125,10 @@ class MegatronFormat(NativeCheckpointFormat[ResumeCandidate]):
         elif round.rank == 0 and (path / LOAD_FAILED).exists():
             (path / LOAD_FAILED).unlink()
         return not why
+
+    def _needs_verification(self, checkpoint: Path) -> bool:
+        """What has damaged a newer checkpoint may have hit this one too, and each failed load costs a restart."""
+        return is_perdures(checkpoint) or bool(self.damage) or (checkpoint / LOAD_FAILED).exists()
 
     # ---- committing -----------------------------------------------------------------------------------------------
 
@@ -163,12 +167,6 @@ def _verify(round: Round, checkpoint: Path) -> str | None:
     """Read all shards, which may take minutes, and describe a damaged one. A collective call."""
     with round.pause(max=round.settings.save_timeout):
         return first_of_any_rank(content_damage(checkpoint, round.rank, round.world_size))
-
-
-def _needs_verification(checkpoint: Path) -> bool:
-    if is_perdures(checkpoint):
-        return True
-    return (checkpoint / LOAD_FAILED).exists() and (checkpoint / DCP_METADATA).exists()
 
 
 def verify_integrity(

@@ -118,9 +118,9 @@ def test_a_checkpoint_of_plain_torch_is_listed_and_never_deleted(
 ) -> None:
     foreign = save / "iter_0000005"
     foreign.mkdir()
-    (foreign / ".metadata").write_bytes(b"a pickle that nobody opens")
+    (foreign / ".metadata").write_bytes(b"only a verification opens this")
     assert "  yes, but not written by perdure  " in call(capsys, "--save", save)[1]
-    assert call(capsys, "verify", "--save", save)[0] == 0
+    assert call(capsys, "verify", "--save", save)[0] == 1
     assert call(capsys, "prune", "--save", save, "--keep", 1, "--yes")[0] == 0
     assert "iter_0000005 was not written by perdure" in call(capsys, "prune", "--save", save, "--step", 5)[2]
     assert foreign.exists()

@@ -1,4 +1,4 @@
-"""`perdure checkpoints` shows standby and extra checkpoints, and its other actions pass over the standbys."""
+"""`perdure checkpoints` shows standby and extra checkpoints, and verifies the standbys. Its other actions skip them."""
 
 import tarfile
 
@@ -7,6 +7,7 @@ import pytest
 from perdure.checkpoint_io.format.marks import EXTRA
 from perdure.checkpoint_io.format.names import data_name
 
+from ...checkpoint_io.sample_checkpoints import flip_bit
 from ...mentions import Mentions
 from ...tree import ROOT
 from ..checkpoint_directories import aged, call, objects, published
@@ -46,11 +47,17 @@ def test_no_other_action_selects_a_standby(tmp_path, standby, capsys):
     assert standby.exists()
 
 
-def test_a_damaged_standby_changes_no_exit_code(tmp_path, standby, capsys):
+def test_a_standby_is_verified_with_or_without_other_checkpoints(tmp_path, standby, capsys):
+    assert [line["verified"] for line in objects(capsys, "verify", tmp_path)] == [True]
     published(tmp_path, 5)
+    flip_bit(standby / data_name(0, 0), 8000)
+    assert call(capsys, "verify", tmp_path) == (1, Mentions("NO"), Mentions(standby.name, "corrupt"))
+    assert [call(capsys, "verify", tmp_path, "--step", step)[0] for step in (5, 7)] == [0, 1]
+
+
+def test_a_damaged_standby_does_not_fail_the_listing(tmp_path, standby, capsys):
     (standby / data_name(0, 0)).unlink()
     assert call(capsys, "--save", tmp_path) == (0, Mentions("BAD", standby.name), "")
-    assert call(capsys, "verify", "--save", tmp_path)[0] == 0
 
 
 def test_an_extra_checkpoint_is_marked(tmp_path, capsys):

@@ -96,7 +96,8 @@ class Checkpoints(Callback):
 
     def on_train_end(self, context):
         counters = {name: float(each) for name, each in context.state.train_state.state_dict().items()}
-        buffers = [each.tolist() for name, each in context.model[0].named_buffers() if name.endswith("expert_bias")]
+        routers = ("expert_bias", "qb_beta")
+        buffers = [each.tolist() for name, each in context.model[0].named_buffers() if name.endswith(routers)]
         values = torch.cat([each.detach().float().flatten() for chunk in context.model for each in chunk.parameters()])
         digest = hashlib.sha256(values.cpu().numpy()).hexdigest()
         self.report("rest", counters=counters, buffers=buffers, all_chunks=digest)

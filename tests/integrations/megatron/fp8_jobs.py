@@ -23,7 +23,7 @@ EXPERTS = MOE | {
 def engine_environment(gpus, *paths):
     """Return the variables of a job on `gpus` that has Transformer Engine. PYTHONPATH also gets `paths`."""
     env = gpus.environment(*paths, KERNELS, python_path("cuda/megatron"))
-    return env | {"TORCHDYNAMO_DISABLE": "1", "CUDA_DEVICE_MAX_CONNECTIONS": "1", ALLOW_PICKLE: "1"}
+    return env | {"TORCHDYNAMO_DISABLE": "1", "CUDA_DEVICE_MAX_CONNECTIONS": "1"}
 
 
 def fp8_options(recipe, faults=(), *, bf16_moments=False, **blocks):

@@ -23,19 +23,24 @@ def warned(monkeypatch):
 
 
 @pytest.mark.parametrize(
-    ("fp8", "recipe", "is_allowed", "count"),
+    ("fp8", "recipe", "value", "count"),
     [
-        ("e4m3", "delayed", False, 1),
-        ("e4m3", "delayed", True, 0),
-        ("e4m3", "mxfp8", False, 0),
-        (None, "delayed", False, 0),
+        ("e4m3", "delayed", "0", 1),
+        ("e4m3", "delayed", "1", 0),
+        ("e4m3", "delayed", None, 0),
+        ("e4m3", "mxfp8", "0", 0),
+        (None, "delayed", "0", 0),
     ],
 )
-def test_delayed_scaling_needs_consent(monkeypatch, warned, fp8, recipe, is_allowed, count):
-    engine = SimpleNamespace(unsafe_pickle_extra_state_enabled=lambda: is_allowed)
+def test_the_user_can_forbid_the_pickles_of_delayed_scaling(monkeypatch, warned, fp8, recipe, value, count):
+    variable = "NVTE_ALLOW_UNSAFE_PICKLE_EXTRA_STATE"
+    monkeypatch.delenv(variable, raising=False)
+    if value is not None:
+        monkeypatch.setenv(variable, value)
+    engine = SimpleNamespace(unsafe_pickle_extra_state_enabled=lambda: value == "1")
     monkeypatch.setitem(sys.modules, "transformer_engine.pytorch._extra_state", engine)
     warn_of_unloadable_state(FIRST_ROUND, SimpleNamespace(fp8=fp8, fp8_recipe=recipe))
-    assert ["NVTE_ALLOW_UNSAFE_PICKLE_EXTRA_STATE=1" in line for line in warned] == [True] * count
+    assert warned == [Mentions(f"unset {variable}")] * count
 
 
 @pytest.mark.parametrize(

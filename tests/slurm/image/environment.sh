@@ -6,7 +6,7 @@ export VIRTUAL_ENV=/opt/venv UV_PROJECT_ENVIRONMENT=/opt/venv
 export LD_PRELOAD=/opt/stubcuda/libstubcuda.so LD_LIBRARY_PATH=/opt/stubcuda STUBCUDA_BUILD=/opt/stubcuda
 export PYTHONPATH=/opt/stubcuda/site-packages
 export TORCH_DISABLE_NATIVE_JIT=1 USE_PYTORCH_KERNEL_CACHE=0 TORCHDYNAMO_DISABLE=1
-export CUDA_DEVICE_MAX_CONNECTIONS=1 NVTE_ALLOW_UNSAFE_PICKLE_EXTRA_STATE=1
+export CUDA_DEVICE_MAX_CONNECTIONS=1
 
 # Nothing in the image contacts a server. A directory of wheels stands in for PyPI.
 export PIP_NO_INDEX=1 PIP_FIND_LINKS=/opt/index PIP_DISABLE_PIP_VERSION_CHECK=1 UV_OFFLINE=1

@@ -31,6 +31,7 @@ from .....worker_runtime.training.runtime_notes import Experiment, is_device_fai
 from ...settings import warn_once
 from ..collectives import CannotResume, first_of_any_rank, from_rank_zero, gathered, refuse_resume
 from ..directory import LOAD_FAILED, tracked_step
+from ..fp8_pickles import accepting_delayed_scaling
 from ..framework import Framework
 from ..origin import FULL_LOAD, ORIGIN, Origin, ResumeCandidate, is_evaluation
 from ..perdure_writer.saved_state import WrittenState
@@ -52,6 +53,10 @@ STEERED = (
 )
 """The options that a load changes, besides `Framework.full_load`."""
 _DcpError: type[BaseException] = vars(torch.distributed.checkpoint)["CheckpointException"]
+
+
+class DamagedCheckpoint(BaseException):
+    """A checkpoint fails its checksums. Megatron-LM would catch an `Exception`, and exit with code 0."""
 
 
 class CheckpointLoad:
@@ -295,12 +300,12 @@ class CheckpointLoad:
         if not chosen.root:
             self._offer_as_local(chosen.origin, model)
         try:
-            with self._keeping_schedule(scheduler, chosen.origin):
+            with self._keeping_schedule(scheduler, chosen.origin), accepting_delayed_scaling():
                 return load()
         except SystemExit as error:  # with code 0, on several errors in a checkpoint
             name = self._framework.name
             raise CannotResume(f"{name} has exited while it loaded step {chosen.step}; see rank 0's output") from error
-        except (Exception, _DcpError):
+        except (Exception, _DcpError, DamagedCheckpoint):
             if chosen.root:
                 with suppress(OSError):
                     (chosen.path / LOAD_FAILED).touch()

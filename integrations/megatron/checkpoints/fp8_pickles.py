@@ -1,0 +1,77 @@
+"""Lets Transformer Engine load the state of FP8's delayed scaling when a training resumes.
+
+That state is a pickle. From version 2.18 on, Transformer Engine refuses it unless `ALLOW_PICKLES` is set, because a
+pickle can run any code. Setting that variable for a resume would trust whatever lies in `save`, although Megatron
+itself runs no code from there. So perdure accepts only a pickle that consists of a recipe, tensors and plain values.
+Any other load, such as that of `pretrained_checkpoint`, is left to Transformer Engine.
+"""
+
+import io
+import os
+import pickle
+import sys
+from collections.abc import Callable, Generator
+from contextlib import contextmanager
+from typing import Any
+
+import torch
+
+from ....protocol.patching.patches import Patches, imported_value
+
+ALLOW_PICKLES = "NVTE_ALLOW_UNSAFE_PICKLE_EXTRA_STATE"
+EXTRA_STATE = "transformer_engine.pytorch._extra_state"
+GATE = "should_load_extra_state_pickle"
+OPTIONAL_INTERNALS = ("_extra_state", "_FormatHelper", "_load_from_bytes", "_rebuild_tensor_v2", "_utils")
+DATA_GLOBALS = {
+    "collections": ("OrderedDict",),
+    "torch._utils": ("_rebuild_tensor_v2",),
+    "transformer_engine.common.recipe": ("DelayedScaling", "Format", "_FormatHelper", "MMParams", "QParams"),
+    "megatron.core.extensions.transformer_engine": ("TEDelayedScaling",),
+}
+"""What the state of delayed scaling refers to, by module, besides the function that loads a tensor's storage."""
+
+
+@contextmanager
+def accepting_delayed_scaling() -> Generator[None]:
+    """Accept that state within the block, unless the user has given `ALLOW_PICKLES` a value."""
+    extra_state = sys.modules.get(EXTRA_STATE)
+    with Patches() as patches:
+        if ALLOW_PICKLES not in os.environ and hasattr(extra_state, GATE):
+            patches.wrap(extra_state, GATE, _should_load, also_in=("transformer_engine",))
+        yield
+
+
+def is_refused_by_user() -> bool:
+    """Whether the user's value of `ALLOW_PICKLES` keeps Transformer Engine from loading that state."""
+    is_allowed = imported_value(EXTRA_STATE, "unsafe_pickle_extra_state_enabled")
+    return ALLOW_PICKLES in os.environ and is_allowed is not None and not is_allowed()
+
+
+def _should_load(original: Callable[..., bool], data: bytes, *args: Any, **kwargs: Any) -> bool:
+    try:
+        return original(data, *args, **kwargs)
+    except RuntimeError:  # the refusal, which names the variable
+        if _is_only_data(data):
+            return True
+        raise
+
+
+def _is_only_data(data: bytes) -> bool:
+    try:
+        _DataUnpickler(io.BytesIO(data)).load()
+    except pickle.UnpicklingError:
+        return False
+    return True
+
+
+class _DataUnpickler(pickle.Unpickler):
+    def find_class(self, module: str, name: str) -> Any:
+        if (module, name) == ("torch.storage", "_load_from_bytes"):  # it would unpickle its argument without limits
+            return _load_storage
+        if name not in DATA_GLOBALS.get(module, ()):
+            raise pickle.UnpicklingError(f"{module}.{name} is no part of the state of delayed scaling")
+        return super().find_class(module, name)
+
+
+def _load_storage(data: bytes) -> Any:
+    return torch.load(io.BytesIO(data), map_location="cpu", weights_only=True)

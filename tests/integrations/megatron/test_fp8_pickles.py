@@ -1,0 +1,72 @@
+"""Which pickles of Transformer Engine a resume accepts. The jobs of test_fp8.py load the real ones."""
+
+import io
+import os
+import pickle
+import sys
+from types import SimpleNamespace
+
+import pytest
+import torch
+
+from perdure.integrations.megatron.checkpoints.fp8_pickles import (
+    ALLOW_PICKLES,
+    EXTRA_STATE,
+    GATE,
+    accepting_delayed_scaling,
+)
+
+SCALES = pickle.dumps({"scale_fwd": torch.ones(3), "extra_fp8_variables": {"num_gemms": 1}})
+
+
+class Reduced(tuple):
+    def __reduce__(self):
+        return self[0], self[1:]
+
+
+@pytest.fixture
+def accepts(monkeypatch):
+    """Return a function that asks a stand-in for Transformer Engine, as one of its layers does."""
+
+    def gate(data, context):
+        if os.environ.get(ALLOW_PICKLES) != "1":
+            raise RuntimeError(ALLOW_PICKLES)
+        return True
+
+    layers = SimpleNamespace(**{GATE: gate})
+    monkeypatch.setitem(sys.modules, EXTRA_STATE, SimpleNamespace(**{GATE: gate}))
+    monkeypatch.setitem(sys.modules, "transformer_engine.pytorch.module.base", layers)
+    monkeypatch.delenv(ALLOW_PICKLES, raising=False)
+
+    def ask(data):
+        try:
+            return getattr(layers, GATE)(data, "Linear")
+        except RuntimeError:
+            return False
+
+    return ask
+
+
+@pytest.mark.filterwarnings("ignore:TypedStorage")
+def test_only_a_resume_accepts_the_scales(accepts):
+    with accepting_delayed_scaling():
+        assert accepts(SCALES)
+        assert ALLOW_PICKLES not in os.environ
+    assert not accepts(SCALES)
+
+
+def test_code_is_refused_even_inside_a_storage(accepts, tmp_path):
+    code = Reduced([os.mkdir, str(tmp_path / "ran")])
+    storage = io.BytesIO()
+    torch.save(code, storage)
+    with accepting_delayed_scaling():
+        assert not accepts(pickle.dumps(code))
+        assert not accepts(pickle.dumps(Reduced([torch.storage._load_from_bytes, storage.getvalue()])))
+    assert not (tmp_path / "ran").exists()
+
+
+@pytest.mark.parametrize(("value", "is_accepted"), [("0", False), ("1", True)])
+def test_the_users_value_holds(accepts, monkeypatch, value, is_accepted):
+    monkeypatch.setenv(ALLOW_PICKLES, value)
+    with accepting_delayed_scaling():
+        assert accepts(SCALES) == is_accepted
