@@ -1,6 +1,7 @@
-"""Reads the texts of torch's errors: removes what says nothing about the cause, and finds who holds a full GPU."""
+"""Reads the texts of torch's errors: removes what says nothing about the cause, and finds what they point to."""
 
 import re
+from enum import Enum
 
 _HINTS = (
     r"(CUDA|HIP) kernel errors might be asynchronously reported",
@@ -25,6 +26,45 @@ OUTSIDE_TORCH_SHARE = 0.25
 
 _UNITS = {"bytes": 1, "KiB": 1 << 10, "MiB": 1 << 20, "GiB": 1 << 30}
 _SIZE = rf"(\d+(?:\.\d+)?) ({'|'.join(_UNITS)})"
+
+
+class Sign(str, Enum):
+    """What the words of an error point to."""
+
+    NODE = "node"
+    """A driver, a file or a network."""
+    DRIVER_SETUP = "driver_setup"
+    """CUDA cannot start on a node, as without the fabric manager, or NCCL finds no NVLink domain or no interface."""
+    NCCL_FAILURE = "nccl_failure"
+    """A call of NCCL to the driver or the operating system has failed. Its errors for a wrong use have other names."""
+    FILE_SERVER = "file_server"
+    """NFS, Lustre or FUSE reports that its server is away or has evicted it."""
+    WORKER_KILLED = "worker_killed"
+    INFINIBAND = "infiniband"
+    MEMORY = "memory"
+    """A lack of GPU or host memory. torch's CPU allocator, cuBLAS, cuDNN and NCCL raise general errors for it."""
+
+
+SIGNS = {
+    Sign.NODE: re.compile(r"NCCL|NVIDIA driver|\[Errno|OSError|DistNetwork|DistBackend"),
+    Sign.DRIVER_SETUP: re.compile(
+        "cudaGetDeviceCount|system not yet initialized|driver initialization failed|Found no NVIDIA driver"
+        "|No CUDA GPUs are available|no CUDA-capable device|busy or unavailable|unsupported display driver|IMEX|MNNVL"
+        "|no socket interface found"
+    ),
+    Sign.NCCL_FAILURE: re.compile("unhandled (cuda|system) error|nccl(UnhandledCuda|System)Error", re.IGNORECASE),
+    Sign.FILE_SERVER: re.compile(
+        "Input/output error|Stale (NFS )?file handle|Transport endpoint is not connected|transport endpoint shutdown"
+        r"|Remote I/O error|Host is down|Communication error on send|\[Errno 110\]"
+    ),
+    Sign.WORKER_KILLED: re.compile("is killed by signal: Killed"),
+    Sign.INFINIBAND: re.compile("ibv_"),
+    Sign.MEMORY: re.compile("out of memory|(can't|cannot) allocate memory|_STATUS_ALLOC_FAILED", re.IGNORECASE),
+}
+
+
+def signs_in(message: str) -> frozenset[Sign]:
+    return frozenset(sign for sign, words in SIGNS.items() if words.search(message))
 
 
 def without_hints(message: str) -> str:

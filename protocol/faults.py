@@ -9,7 +9,7 @@ from enum import Enum
 
 import msgspec
 
-from .error_texts import is_gpu_occupied, without_hints
+from .error_texts import SIGNS, Sign, is_gpu_occupied, without_hints
 from .names import Slot
 
 DETAIL_LIMIT = 16_384
@@ -106,8 +106,6 @@ _STICKY = re.compile(
     "|uncorrectable|access of peer GPU memory"
 )
 """CUDA's texts for its sticky errors, which each library quotes after a prefix of its own."""
-MEMORY_TEXT = re.compile("out of memory|(can't|cannot) allocate memory|_STATUS_ALLOC_FAILED", re.IGNORECASE)
-"""A lack of GPU or host memory. torch's CPU allocator, cuBLAS, cuDNN and NCCL raise general errors for it."""
 WAIT_TIMEOUT_TEXT = re.compile("DeepEP error: (CPU recv )?timeout|Dispatch CPU wait")
 """DeepEP has given up waiting for another rank. Its timeout is often shorter than `soft_timeout`."""
 
@@ -122,7 +120,7 @@ def device_error_of(error: str, message: str) -> DeviceError | None:
         return None
     if _STICKY.search(message):
         return DeviceError.FAILED
-    if MEMORY_TEXT.search(message):
+    if SIGNS[Sign.MEMORY].search(message):
         return DeviceError.OUT_OF_MEMORY
     if is_from_driver:
         return DeviceError.FAILED
@@ -176,6 +174,7 @@ class Fault(msgspec.Struct, frozen=True, omit_defaults=True):
     is_permanent: No outage has caused this RestoreError, so the job does without the checkpoint at once.
     can_read_other_checkpoint: After this RestoreError, whether the rank could read from another one; None if unknown.
     timeout: The timeout that `message` reports, if raising it may prevent the fault.
+    masked_signs: What the words have shown that `message` has lost with its secrets.
     """
 
     slot: Slot
@@ -203,6 +202,7 @@ class Fault(msgspec.Struct, frozen=True, omit_defaults=True):
     is_permanent: bool = False
     timeout: ExpiredTimeout | None = None
     can_read_other_checkpoint: bool | None = None
+    masked_signs: frozenset[Sign] = frozenset()
 
     def __post_init__(self) -> None:
         msgspec.structs.force_setattr(self, "message", without_hints(self.message))
@@ -212,6 +212,9 @@ class Fault(msgspec.Struct, frozen=True, omit_defaults=True):
             msgspec.structs.force_setattr(self, "is_gpu_occupied", is_gpu_occupied(self.message))
         if self.peer_error and not self.is_wait_timeout:
             msgspec.structs.force_setattr(self, "is_wait_timeout", bool(WAIT_TIMEOUT_TEXT.search(self.message)))
+
+    def shows(self, sign: Sign) -> bool:
+        return sign in self.masked_signs or SIGNS[sign].search(self.message) is not None
 
     @property
     def has_failed_device(self) -> bool:

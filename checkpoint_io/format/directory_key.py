@@ -31,6 +31,7 @@ import msgspec
 
 from ...protocol.checkpoints import SaveId
 from ...protocol.host.files import sync_directory, write_atomic
+from ...protocol.host.git_ignore import ignore_in_git
 from ...protocol.host.ownership import is_private, private_file_status, state_directory
 from ..storage.location import Location, storage
 from .sidecar import Item, Sidecar
@@ -160,7 +161,9 @@ def _decoded(path: Path, data: bytes) -> tuple[bytes, ...]:
 def make_key(directory: Location) -> bytes:
     """Return the key that authenticates a checkpoint directory's pickles, creating it if necessary. Raises NoKey."""
     with suppress(NoKey):
-        return read_keys(directory)[0]
+        key = read_keys(directory)[0]
+        _ignore_key(storage(directory).mounted_path())  # a script may have replaced the .gitignore since the last time
+        return key
     _create_key(_key_directory(directory))
     if is_on_open_volume(directory):  # the new file has shown that, and its key is never used
         _create_key(_key_directory(directory))
@@ -175,6 +178,12 @@ def _create_key(key_dir: Path) -> None:
         pass  # another process was first, or the file is unusable, which `read_keys` reports
     except OSError as error:
         raise NoKey(f"{path} cannot be created: {error.strerror}") from error
+    _ignore_key(key_dir)
+
+
+def _ignore_key(key_dir: Path | None) -> None:
+    if key_dir is not None and os.path.lexists(path_of(key_dir)):
+        ignore_in_git(key_dir, "/.perdure-key-*")
 
 
 def holds_keys(directory: Location) -> bool:

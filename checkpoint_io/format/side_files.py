@@ -77,6 +77,7 @@ SIDE_FILES = (
     SideFile(DIVERGENCE.format("<function>"), Scope.DIRECTORY, "protects a framework's last good checkpoint"),
     SideFile(".perdure-training.json", Scope.DIRECTORY, "the training's attempts and rollbacks"),
     SideFile(".perdure-key-<user>", Scope.DIRECTORY, "the signing key, if any value needs one"),
+    SideFile(".gitignore", Scope.DIRECTORY, "keeps that key out of a repository"),
     SideFile(".perdure-owner-<job>-<agent>", Scope.DIRECTORY, "claims of the owning job"),
     SideFile(".perdure-fence-v1-<controller>", Scope.DIRECTORY, "stops the commits of an older controller"),
 )

@@ -167,6 +167,12 @@ class Unwinding(msgspec.Struct, frozen=True, tag="unwinding"):
     fault: Fault | None
 
 
+class ScriptSecrets(msgspec.Struct, frozen=True, tag="script_secrets"):
+    """The values of a failing process's secret variables. Its script may have set some, which its stderr may quote."""
+
+    values: tuple[str, ...]
+
+
 class Leaving(msgspec.Struct, frozen=True, tag="leaving"):
     """The process is about to exit voluntarily. `fault` gives the reason, if it left the training function."""
 
@@ -457,6 +463,7 @@ FromRank = (
     | Rescuable
     | RescueOffer
     | Unwinding
+    | ScriptSecrets
     | RestoreReport
     | ResumeEvidence
     | ResumeCheck

@@ -18,6 +18,7 @@ from pathlib import Path
 import msgspec
 
 from ..host.files import write_atomic
+from ..host.git_ignore import ignore_in_git
 from ..host.ownership import is_own, others_access
 from .versions import NewerFormat, decode_versioned, encode_readable
 
@@ -65,6 +66,7 @@ def new_keys() -> JobKeys:
 
 def create_keys(path: Path) -> JobKeys:
     """Return the job's CURVE keys in `path`, generating them if it is missing. Concurrent callers get the same keys."""
+    ignore_in_git(path.parent, f"/{path.name}")
     if path.exists():
         return load_keys(path)
     try:

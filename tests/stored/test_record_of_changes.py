@@ -67,6 +67,14 @@ def test_the_modes_of_format_2_are_restored():
     assert [layer.training for layer in model] == [True, False, True]
 
 
+def test_the_secrets_of_format_3_are_those_of_the_restoring_job(monkeypatch):
+    monkeypatch.setenv("HF_TOKEN", "the-token-of-the-next-job")
+    model = nn.Dropout()
+    changes = perdure.exact_state(model=model)["perdure"]["changes"]
+    changes.load_state_dict(pickle.loads((Path(__file__).parent / "changes-3.pickle").read_bytes()))
+    assert model.headers == {"Authorization": "Bearer the-token-of-the-next-job", "uploads": 3}
+
+
 def start_framework():
     """Return a model and a callback as they are built, and the entry of an adapter for them."""
     model = nn.Linear(1, 1)

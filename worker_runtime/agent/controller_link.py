@@ -8,12 +8,15 @@ carries the unacknowledged reports (`report_backlog.py`) and is resent until the
 
 import secrets
 import time
+from collections import deque
+from collections.abc import Iterable
 from math import inf
 from pathlib import Path
 
 import trio
 
 from ...protocol.checkpoints import SaveEvent, SaveReports
+from ...protocol.host.credentials import secret_variables
 from ...protocol.messages.codec import (
     BadMessage,
     Envelope,
@@ -27,14 +30,17 @@ from ...protocol.messages.controller_agent import (
     Acknowledge,
     Delivered,
     Directive,
+    FromAgent,
     FromController,
     Heartbeat,
     InjectFault,
+    InventoryPart,
     Refused,
     Unknown,
     Welcome,
 )
 from ...protocol.messages.log_line import LogLine
+from ...protocol.messages.masking import masked
 from ...protocol.reports.model_hash import HashedParameters, ModelHash, RequestParameterHashes
 from ...protocol.reports.restart_times import RanksStarted
 from ...protocol.reports.round_progress import LongPass, RanksStopped, RoundProgress
@@ -56,6 +62,8 @@ from .host_names import HostNames
 from .link_handlers import Handlers
 from .report_backlog import ReportBacklog
 
+SCRIPT_SECRETS = 256
+"""How many secrets of its scripts the agent remembers. A script may get a new token at each start."""
 RESEND_AFTER_S = 1.0
 HELLO_AGAIN_S = 1.0
 ACKNOWLEDGE_WITHIN_S = 0.1
@@ -105,6 +113,8 @@ class ControllerLink:
             master_host: The first node's host as this node's command line gives it, if it does.
         """
         self._job = job
+        self._secrets = tuple(secret_variables(environ).values())
+        self._script_secrets = deque[str](maxlen=SCRIPT_SECRETS)
         self._given = given
         self._given_local_address = given_local_address
         self._names = HostNames(master_host)
@@ -162,7 +172,16 @@ class ControllerLink:
         """Deliver `message` once, in order, to this controller or the next one."""
         if _is_only_progress(message) and (not self.up or len(self._queue) > LIMIT // 10):
             return  # it would be stale on arrival, and a long outage would fill the queue with such reports
-        self._push(encode_body(message))
+        self._push(encode_body(self._masked(message)))
+
+    def add_secrets(self, values: Iterable[str]) -> None:
+        """Mask these values too in all later messages."""
+        self._script_secrets.extend(set(values) - {*self._secrets, *self._script_secrets})
+
+    def _masked(self, message: FromAgent) -> FromAgent:
+        if isinstance(message, InventoryPart):  # it is long, and has no text
+            return message
+        return masked(message, (*self._secrets, *self._script_secrets))
 
     def cut(self, seconds: float) -> None:
         """Inject a network fault: close the connection and stay disconnected for `seconds`."""
@@ -171,7 +190,7 @@ class ControllerLink:
 
     def log(self, line: LogLine) -> bool:
         """Send a log line to the controller. Return False if there is no connection."""
-        return self.up and self._send(0, encode_body(line))
+        return self.up and self._send(0, encode_body(self._masked(line)))
 
     def send_unreliable(self, message: Unreliable) -> None:
         """Send `message` without retransmission; it may be lost."""

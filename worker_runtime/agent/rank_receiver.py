@@ -31,6 +31,7 @@ from ...protocol.messages.agent_rank import (
     Raised,
     Ready,
     Returned,
+    ScriptSecrets,
     Signalled,
     Unwinding,
     UsesGpu,
@@ -152,6 +153,8 @@ class RankReceiver:
                 self._deliver(process, message)
             case Unwinding():
                 machine.note_unwinding(process.slot, process.generation, message.fault)
+            case ScriptSecrets():
+                context.link.add_secrets(message.values)
             case UsesGpu():
                 context.used_gpus[int(process.slot.rpartition("/")[2])] = message.uuid
             case Signalled():

@@ -5,7 +5,8 @@ import traceback
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from ...protocol.faults import MEMORY_TEXT, ErrorOrigin
+from ...protocol.error_texts import SIGNS, Sign
+from ...protocol.faults import ErrorOrigin
 from ...protocol.user_code import is_editable_frame
 
 _LOADER_FILE = re.compile("/torch/utils/data/|/torchdata/|/worker_runtime/training/data/")
@@ -83,7 +84,7 @@ def origin_of(errors: Sequence[BaseException], message: str) -> ErrorOrigin | No
             return ErrorOrigin.LOADER
         if any(base.__name__ in _MEMORY_TYPES for base in type(error).__mro__):
             return ErrorOrigin.MEMORY
-    if MEMORY_TEXT.search(message):
+    if SIGNS[Sign.MEMORY].search(message):
         return ErrorOrigin.MEMORY
     if ErrorOrigin.DATA_SETUP in noted:
         return ErrorOrigin.DATA_SETUP

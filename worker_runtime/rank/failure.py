@@ -1,10 +1,13 @@
 """Converts exceptions and frames to a `Fault`, which holds only text and so keeps no frame or tensor alive."""
 
+import os
 import re
 import traceback
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from functools import partial
 from types import CodeType, FrameType
+
+from msgspec.structs import replace
 
 from ...protocol.error_texts import without_hints
 from ...protocol.errors import PerdureError, can_read_other_checkpoint, is_permanent
@@ -17,8 +20,11 @@ from ...protocol.faults import (
     FaultKind,
     device_error_of,
 )
+from ...protocol.host.credentials import secret_variables
 from ...protocol.host.notes import described
 from ...protocol.host.text import USER_TEXT_LIMIT, clean, clip
+from ...protocol.messages.agent_rank import ScriptSecrets
+from ...protocol.messages.masking import masked
 from ...protocol.names import Slot
 from ...protocol.optional.parts import PARTS, OptionalPart
 from ...protocol.user_code import OURS, is_editable_frame, is_generated, is_library
@@ -168,8 +174,8 @@ def user_traceback(error: BaseException) -> str:
     *_, (innermost, _) = traceback.walk_tb(error.__traceback__)
     file = innermost.f_code.co_filename
     if file.startswith(OURS) and not _WRAPPERS.search(file):
-        return _format_traceback(error)
-    return _format_traceback(error, hidden=OURS)
+        return clip(_format_traceback(error), DETAIL_LIMIT)
+    return clip(_format_traceback(error, hidden=OURS), DETAIL_LIMIT)
 
 
 def _format_traceback(error: BaseException, hidden: tuple[str, ...] = ()) -> str:
@@ -180,7 +186,7 @@ def _format_traceback(error: BaseException, hidden: tuple[str, ...] = ()) -> str
     try:
         entries = traceback.format_exception(type(error), error, first)
         shown = [entry for entry in entries if not entry.removeprefix('  File "').startswith(hidden)]
-        return clip(clean("".join(shown)), DETAIL_LIMIT)
+        return clean("".join(shown))
     except Exception as broken:
         return f"(cannot format the traceback: {type(broken).__name__})"
 
@@ -209,10 +215,10 @@ class FaultFactory:
         device_error = _device_error(name, text, answer)
         if name in NO_RESTORE:  # the console shows only the first line, so move the first few problems there
             message = re.sub(r":?\n\s*", "; ", message, count=3)
-        return self._fault(
+        fault = self._fault(
             round=index,
             kind=FaultKind.EXCEPTION,
-            message=clip(message, USER_TEXT_LIMIT),
+            message=message,
             detail=_format_traceback(error),
             error=name,
             place=place,
@@ -226,6 +232,8 @@ class FaultFactory:
             is_wait_timeout=any(WAIT_TIMEOUT_TEXT.search(_message(chained)) for chained in chain(error)),
             in_collective=any(_COLLECTIVE in frame.f_code.co_filename for frame, _ in frames),
         )
+        fault = masked(fault, secret_variables(os.environ).values())  # a cut could leave half of a secret
+        return replace(fault, message=clip(fault.message, USER_TEXT_LIMIT), detail=clip(fault.detail, DETAIL_LIMIT))
 
     def exit(self, error: BaseException, code: int, index: int, step: int) -> Fault:
         """Return the fault for a training function that exits the process with `code`."""
@@ -266,6 +274,12 @@ class FaultFactory:
             peer_error=names_peer_gpu(text),
             step=step,
         )
+
+
+def report_secrets(send: Callable[[ScriptSecrets], object]) -> None:
+    """Let the agent mask the secrets that the script has put into its environment, as `load_dotenv` does."""
+    if secrets := secret_variables(os.environ):
+        send(ScriptSecrets(tuple(map(clean, secrets.values()))))
 
 
 def forget(error: BaseException) -> None:

@@ -77,7 +77,7 @@ from ..shared.torchrun_variables import SPARE, round_variables
 from .checkpoints import Checkpoints
 from .commands.rollback_check import verify_share
 from .commands.step_orders import StepOrders
-from .failure import FaultFactory, exit_status, explains_itself, forget, place_of_error, user_place
+from .failure import FaultFactory, exit_status, explains_itself, forget, place_of_error, report_secrets, user_place
 from .heartbeats.sampling import SamplingWatch
 from .interrupts.blocked import BlockedWatch
 from .interrupts.interrupt import AllLeave, FunctionCall, RoundInterrupted
@@ -511,6 +511,7 @@ class RoundRun:
             self.fault = self._parts.fault
         elif interrupt is None:
             self.fault = replace(self._fault_of(error), entered=entered)
+            report_secrets(runtime.link.send)
             runtime.link.send(Raised(self.fault))
             if self.fault.has_failed_device:
                 self.rescuing.note_failed_device()

@@ -4,6 +4,7 @@ import datetime
 import decimal
 import enum
 import fractions
+import os
 import uuid
 from collections import OrderedDict, deque
 from collections.abc import Collection
@@ -19,6 +20,7 @@ from torch.nn.parameter import is_lazy
 from torch.optim.lr_scheduler import LRScheduler
 from xxhash import xxh3_64_hexdigest
 
+from ....protocol.host.credentials import SHORTEST, secret_variables, without_values
 from ..class_cache import cache_by_class
 from ..kinds import SCALARS
 
@@ -215,7 +217,7 @@ def description(value: Any) -> str:
     if value is MISSING:
         return "nothing"
     if is_leaf(value):
-        return repr(value)[:_SHOWN]
+        return _shown(value)
     if is_a(value, (list, tuple, dict, set)):
         return f"{_with_article(class_of(value).__name__)} of {builtin_of(value).__len__(value)}"
     if is_a(value, Tensor) and not is_lazy(value) and not value.is_nested:
@@ -223,6 +225,13 @@ def description(value: Any) -> str:
     if type(value) is np.ndarray:
         return f"an array of shape {list(value.shape)}"
     return _description_by_name(value)
+
+
+def _shown(leaf: Any) -> str:
+    text = repr(leaf)
+    if len(text) >= SHORTEST:
+        text = without_values(text, secret_variables(os.environ).values())
+    return text[:_SHOWN]
 
 
 def _description_by_name(value: Any) -> str:

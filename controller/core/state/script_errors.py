@@ -1,8 +1,7 @@
 """Distinguishes the script's errors, which no restart or requeue can fix, from those of the infrastructure."""
 
-import re
-
-from ....protocol.faults import MEMORY_TEXT, NO_RESTORE, DeviceError, ErrorOrigin, Fault, FaultKind
+from ....protocol.error_texts import Sign
+from ....protocol.faults import NO_RESTORE, DeviceError, ErrorOrigin, Fault, FaultKind
 
 _IMPORT_ERRORS = frozenset({"ImportError", "ModuleNotFoundError"})
 """These also occur on a node that lacks a mount or a library."""
@@ -21,27 +20,6 @@ _FILE_ERRORS = frozenset({"OSError", "FileNotFoundError", "FileExistsError", "Pe
 
 _GENERAL_ERRORS = frozenset({"RuntimeError", "ValueError", "AssertionError"})
 """Exceptions that usually, but not always, indicate a bug: a faulty device may fail a script's check for NaN."""
-
-_NODE_ERRORS = ("NCCL", "NVIDIA driver", "[Errno", "OSError", "DistNetwork", "DistBackend")
-"""Parts of the messages of errors from drivers, files and networks."""
-
-_DRIVER_SETUP = re.compile(
-    "cudaGetDeviceCount|system not yet initialized|driver initialization failed|Found no NVIDIA driver"
-    "|No CUDA GPUs are available|no CUDA-capable device|busy or unavailable|unsupported display driver|IMEX|MNNVL"
-    "|no socket interface found"
-)
-"""CUDA cannot start on a node, as without the fabric manager, or NCCL finds no NVLink domain or no interface."""
-
-_NCCL_FAILURE = re.compile("unhandled (cuda|system) error|nccl(UnhandledCuda|System)Error", re.IGNORECASE)
-"""A call of NCCL to the driver or the operating system has failed. Its errors for a wrong use have other names."""
-
-_FILE_SERVER = re.compile(
-    "Input/output error|Stale (NFS )?file handle|Transport endpoint is not connected|transport endpoint shutdown"
-    r"|Remote I/O error|Host is down|Communication error on send|\[Errno 110\]"
-)
-"""The texts of the errors with which NFS, Lustre and FUSE report that their server is away or has evicted them."""
-
-_WORKER_KILLED = "is killed by signal: Killed"
 
 
 def cannot_restore(cause: Fault) -> bool:
@@ -65,20 +43,20 @@ def is_import_error(cause: Fault) -> bool:
 
 def is_gpu_setup_error(cause: Fault) -> bool:
     """Whether the driver cannot start, or NCCL cannot get a resource of its node other than GPU memory."""
-    if _DRIVER_SETUP.search(cause.message):
+    if cause.shows(Sign.DRIVER_SETUP):
         return True
     if cause.has_failed_device or cause.device_error is DeviceError.OUT_OF_MEMORY:
         return False
-    return _NCCL_FAILURE.search(cause.message) is not None
+    return cause.shows(Sign.NCCL_FAILURE)
 
 
 def is_file_server_error(cause: Fault) -> bool:
-    return cause.kind is FaultKind.EXCEPTION and _FILE_SERVER.search(cause.message) is not None
+    return cause.kind is FaultKind.EXCEPTION and cause.shows(Sign.FILE_SERVER)
 
 
 def is_oom_kill(cause: Fault) -> bool:
     """Whether the kernel has killed the rank or a worker of its loader."""
-    return cause.kind is FaultKind.OOM or _WORKER_KILLED in cause.message
+    return cause.kind is FaultKind.OOM or cause.shows(Sign.WORKER_KILLED)
 
 
 def is_likely_bug(cause: Fault) -> bool:
@@ -102,18 +80,18 @@ def may_come_from_node(cause: Fault) -> bool:
     """Whether the fault names a device, a file system or a network, so that other nodes may not have it."""
     if cause.kind is FaultKind.HEALTH_CHECK or cause.device_error is not None:
         return True
-    return any(part in cause.message for part in _NODE_ERRORS)
+    return cause.shows(Sign.NODE)
 
 
 def lacks_memory(cause: Fault) -> bool:
     """Whether a rank or its loader has run out of GPU or host memory, as it would on another node."""
     if cause.is_gpu_occupied:
         return False
-    if "ibv_" in cause.message:
+    if cause.shows(Sign.INFINIBAND):
         return False  # InfiniBand reports the node's limit on locked memory in the same words
     if is_oom_kill(cause) or cause.origin is ErrorOrigin.MEMORY or cause.error.endswith("MemoryError"):
         return True
-    return MEMORY_TEXT.search(cause.message) is not None
+    return cause.shows(Sign.MEMORY)
 
 
 def lacks_host_memory(cause: Fault) -> bool:

@@ -37,7 +37,7 @@ def test_the_key_is_created_once_and_is_private(tmp_path: Path) -> None:
     assert make_key(tmp_path) == key
     assert read_keys(tmp_path) == (key,)
     assert path_of(tmp_path).stat().st_mode & 0o777 == 0o600
-    assert os.listdir(tmp_path) == [path_of(tmp_path).name]
+    assert sorted(os.listdir(tmp_path)) == [".gitignore", path_of(tmp_path).name]
     assert len(key) == 32
 
 
@@ -58,7 +58,7 @@ def test_concurrent_creators_get_the_same_key(tmp_path: Path) -> None:
         process.stdin.write("\n")
         process.stdin.flush()
     assert len({process.communicate(timeout=300)[0] for process in processes}) == 1
-    assert os.listdir(tmp_path) == [path_of(tmp_path).name]
+    assert sorted(os.listdir(tmp_path)) == [".gitignore", path_of(tmp_path).name]
 
 
 def test_without_hard_links_the_key_file_is_renamed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -41,7 +41,7 @@ def test_what_the_cluster_does_to_a_volume_is_accepted_only_in_a_pod(tmp_path, m
     change(tmp_path, monkeypatch)
     place(POD)
     assert use(tmp_path) == keys
-    assert os.listdir(tmp_path) == ["keys.json"]
+    assert sorted(os.listdir(tmp_path)) == [".gitignore", "keys.json"]
     for environ in ({}, POD | {"SLURM_JOB_ID": "7"}):
         place(environ)
         with pytest.raises(RunDirectoryError):

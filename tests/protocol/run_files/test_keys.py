@@ -31,7 +31,7 @@ def test_keys_are_created_once_and_are_private(tmp_path: Path) -> None:
     assert len(created) == 1
     assert load_keys(path) in created
     assert stat.S_IMODE(path.stat().st_mode) == 0o600
-    assert os.listdir(tmp_path) == ["keys.json"]
+    assert sorted(os.listdir(tmp_path)) == [".gitignore", "keys.json"]
 
 
 def test_secrets_are_not_printed() -> None:

@@ -257,7 +257,10 @@ def exited(local: LocalSlot, record: ExitRecord, directive: Directive) -> list[A
         )
         if local.unwinding is not None:
             fault = replace(
-                fault, origin=local.unwinding.origin, device_error=local.unwinding.device_error or fault.device_error
+                fault,
+                origin=local.unwinding.origin,
+                device_error=local.unwinding.device_error or fault.device_error,
+                masked_signs=local.unwinding.masked_signs,
             )
         local.change(fault=fault)
     if by_itself:

@@ -17,6 +17,7 @@ from ...shared import death_watch, stacks
 from ...shared.beat_page import W_DEBUGGED, W_STACKS, W_STACKS_FILE, W_TRAINER_PID, BeatPage
 from ...shared.sockets import is_agent_socket
 from ...shared.threads import is_main_thread
+from ..hub_uploads import keep_keys_from_hub
 from .debugger import report_debuggers
 from .exit_watch import ExitWatch, at_exit, record_exit_codes
 
@@ -62,6 +63,7 @@ class Supervision:
             self.page.words[W_STACKS], self.page.words[W_STACKS_FILE] = stacks.register()
         report_compilations(self.page.words)
         report_debuggers()
+        keep_keys_from_hub()
         self.exit_watch = ExitWatch(self.socket_fd, self.page)
         self.calls = 0
         """How many resilient functions the process has called."""

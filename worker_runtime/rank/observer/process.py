@@ -33,7 +33,8 @@ from ...cpython.frames import callers
 from ...resume_check.source_files import SOURCE_FILES
 from ...shared.beat_page import W_OBSERVED_PID, W_OBSERVED_ROUND, W_USES_NCCL, BeatPage
 from ...shared.threads import is_main_thread
-from ..failure import FaultFactory, chain, exit_status
+from ..failure import FaultFactory, chain, exit_status, report_secrets
+from ..hub_uploads import keep_keys_from_hub
 from ..link.debugger import report_debuggers
 from ..link.exit_watch import at_exit
 from ..part_failures import ScriptHandler
@@ -82,6 +83,7 @@ class ScriptObserver:
         PERMANENT.intercept(sys, "exit", lambda call: self._note_exit(call.get(0, "status")))
         at_exit(self._on_exit)
         report_debuggers()
+        keep_keys_from_hub()
 
     def remove(self) -> None:
         self._agent.close()
@@ -190,6 +192,7 @@ class ScriptObserver:
         if isinstance(error, SystemExit) and not exit_status(error):
             return
         report_gpu(self._agent.send)
+        report_secrets(self._agent.send)
         if own := next((each for each in chain(error) if isinstance(each, Exception)), None):
             self._is_unwinding = self._agent.send(Unwinding(self._faults.exception(own, self._round, -1)))
         elif isinstance(error, SystemExit):

@@ -2,6 +2,7 @@
 
 import enum
 import io
+import os
 import pickle
 from collections import OrderedDict, defaultdict, deque
 from collections.abc import Callable, Iterable, Mapping
@@ -37,8 +38,10 @@ from ....checkpoint_io.state.objects.nodes import (
 )
 from ....checkpoint_io.state.objects.process import is_importable
 from ....checkpoint_io.state.subclasses import PLAIN_TENSOR_TYPES, address_of, is_autograd_leaf, is_wrapper
+from ....protocol.host.credentials import secret_variables
 from .contents import ITEMS, has_data
 from .record import Shape, Tag, TensorForm
+from .tokens import encoded_secret, holds_secret, may_hold_secret
 
 OPTIONAL_INTERNALS = ("_base",)
 
@@ -160,7 +163,7 @@ class Encoder:
 
     def encoded(self, value: Any, purpose: Purpose) -> Any:
         """Return the encoded `value`. Raises Unencodable, and then has recorded nothing."""
-        if type(value) in (bool, float, str):
+        if type(value) in (bool, float, str) and not may_hold_secret(value):
             return value
         return self._attempt(partial(self._value, value, is_weight=purpose.is_structure), purpose, value)
 
@@ -211,8 +214,16 @@ class Encoder:
             return self._definition(value)
         return self._added(value, is_weight=is_weight)
 
+    @cached_property
+    def _secrets(self) -> dict[str, str]:
+        return secret_variables(os.environ)
+
     def _leaf(self, value: Any) -> Any:
         kind = class_of(value)
+        if may_hold_secret(value) and holds_secret(value, self._secrets):
+            if kind in (tuple, frozenset):
+                return self._added(value, is_weight=False)
+            return encoded_secret(value, self._secrets)
         if kind is int and value > _LEAST_ADDRESS and (node := self._graph.node_at(value)) is not None:
             return [Tag.ADDRESS, node.path]
         if kind is torch.device and value.index is not None:
@@ -417,13 +428,15 @@ class _DataPickler(pickle.Pickler):
 
 
 def pickled_data(container: Any, *, is_quick: bool, most_items: int = ITEMS) -> bytes | Tensor | None:
-    """Pickle a long list, dict or set of built-in data. Return None for any other, and for one that is too long."""
+    """Pickle a long list, dict or set of built-in data. Return None for any other, and if it is too long or secret."""
     if len(container) > most_items or type(container) not in (list, tuple, dict, set):
         return None
     file = io.BytesIO()
     try:
         _DataPickler(file, protocol=4).dump(container)
     except pickle.PicklingError:
+        return None
+    if holds_secret(file.getvalue(), secret_variables(os.environ)):
         return None
     may_be_in_snapshot = is_quick or len(container) > ITEMS  # that of an epoch's start is in each of its snapshots
     if may_be_in_snapshot and file.tell() > _REFERENCED_BYTES:  # a snapshot does not copy a large tensor

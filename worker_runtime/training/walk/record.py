@@ -1,4 +1,4 @@
-"""The stored form of the changes: format 2. It consists of data, tensors, and the classes of new objects.
+"""The stored form of the changes: format 3. It consists of data, tensors, and the classes of new objects.
 
 A leaf (`nodes.is_leaf`) stands for itself. Any other value is a list that starts with a `Tag`. The objects that
 training has created are listed once in `Record.objects`, so aliases and cycles survive.
@@ -12,8 +12,8 @@ from typing import Any, NamedTuple
 
 from ....protocol.formats import require_format
 
-FORMAT = 2
-"""Format 1 had no `Action.MODES`."""
+FORMAT = 3
+"""Format 1 had no `Action.MODES`, and format 2 no `Tag.SECRET`."""
 
 
 class Tag:
@@ -31,6 +31,8 @@ class Tag:
     """The name of a class that the set-up has instances of."""
     DEVICE = "device"
     """The type of a device. Its index is that of the restoring process."""
+    SECRET = "secret"
+    """The parts of a string, of which every second one is a variable's name, and whether the string is `bytes`."""
     NOTHING = "nothing"
 
 
@@ -218,7 +220,7 @@ def _is_new(encoded: Any) -> bool:
 
 def read_record(stored: Any) -> Record:
     """Invert `Record.stored`. Raises ValueError for a later format."""
-    require_format("the record of changes", stored[0], FORMAT, 1)
+    require_format("the record of changes", stored[0], FORMAT, 1, 2)
     _, changes, objects, unsaved_changes, dropped = stored
     changes = [single for change in changes for single in _unpacked(Change(*change))]
     return Record(changes, objects, [UnsavedChange(*unsaved) for unsaved in unsaved_changes], dropped)
