@@ -41,11 +41,11 @@ from . import exporting
 from .copying import copy, open_source, take_key
 from .listing import Row, encode, implied_rows, read_rows, single_row, size, span, standby_rows, table
 from .pruning import chosen_for_step, delete, outdated
-from .verifying import committed_problems, verify
+from .verifying import verify, verify_directory
 
 ACTIONS = {
     "list": "list all checkpoints (the default action)",
-    "verify": "check every byte against its digest, and exit with code 1 if anything is damaged, or nothing is there",
+    "verify": "check every byte against its checksum, and exit with code 1 if anything is damaged, or nothing is there",
     "prune": "delete old checkpoints, and the remains of unfinished ones",
     "copy": "copy a committed checkpoint to another directory, verifying it on the way",
     "export": "write the model of a checkpoint as safetensors files",
@@ -261,7 +261,9 @@ def do_list(args: argparse.Namespace, directories: TierDirectories) -> ExitCode:
 
 def verify_single(directory: Location, *, as_json: bool) -> ExitCode:
     with byte_progress() as bar:
-        problems = list(committed_problems(directory, bar.update))
+        problems, has_checksums = verify_directory(directory, bar.update)
+    if not problems and not has_checksums:
+        raise CommandError(f"nothing was verified, because {directory} was saved without checksums")
     for problem in problems:
         print_note("checkpoints", problem)
     if as_json:
@@ -272,24 +274,31 @@ def verify_single(directory: Location, *, as_json: bool) -> ExitCode:
 
 
 def do_verify(args: argparse.Namespace, directories: TierDirectories) -> ExitCode:
-    if (
-        args.step is None
-        and directories.save is not None
-        and ((directory := files_of(directories.save)) / MANIFEST).exists()
-    ):
-        return verify_single(directory, as_json=args.json)
-    rows = select_rows(directories, args.step)
+    if args.step is None and directories.save is not None:
+        directory = files_of(directories.save)
+        if (directory / MANIFEST).exists() or (directory / DCP_METADATA).exists():
+            return verify_single(directory, as_json=args.json)
+    standbys = [] if directories.save is None else standby_rows(directories.save)
+    standbys = [row for row in standbys if args.step in (None, row.step)]
+    if standbys and args.step is not None:
+        others = [row for row in read_rows(directories.save, directories.local) if row.step == args.step]
+    else:
+        others = select_rows(directories, args.step)
+    rows = [*others, *standbys]
     with byte_progress(total=sum(map(bytes_to_read, rows))) as bar:
         for row in rows:
             bar.set_description(f"step {row.step}, {row.tier.value}")
             verify(row, bar.update)
-    show(rows, args, directories)
+    if others:
+        show(others, args, directories, standbys)
+    else:
+        show(standbys, args, directories)
     for row in rows:
         for problem in row.problems:
             print_note("checkpoints", f"{row.name}: {problem}")
     if all(row.good and not row.verified for row in rows):
         raise CommandError(
-            f"nothing was verified, because no finished checkpoint with digests was found in {directories}"
+            f"nothing was verified, because no finished checkpoint with checksums was found in {directories}"
         )
     return ExitCode.COMPLETED if all(row.good for row in rows) else ExitCode.FAILED
 
@@ -464,7 +473,7 @@ def steps_of(rows: Iterable[Row]) -> str:
 
 def bytes_to_read(row: Row) -> int:
     """Return the bytes that verifying the checkpoint `row` reads, counting every copy on the local tier."""
-    return sum(found.nbytes for found in row.found)
+    return sum(found.nbytes for found in row.found) or row.nbytes
 
 
 def show(

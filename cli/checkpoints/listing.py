@@ -141,7 +141,7 @@ def read_rows(save: Location | None, local: Path | None) -> list[Row]:
 
 
 def standby_rows(save: Location) -> list[Row]:
-    """Return the `standby_*` in `save`, oldest step first. They are only listed: no other action selects them."""
+    """Return the `standby_*` in `save`, oldest step first. They are only listed and verified."""
     rows = [replace(durable_row(found), is_standby=True) for found in reversed(scan_untracked(save))]
     with suppress(BadFormat):
         mark_unused(rows, save)

@@ -29,7 +29,6 @@ from ..baselines import ConfigBaseline
 from ..blend_cache import watch_blend
 from ..checkpoints.megatron_writer.save_workers import kill_workers, tracking_workers
 from ..checkpoints.origin import current_split, is_evaluation
-from ..checkpoints.resume.adapter_buffers import check_adapter_buffers
 from ..checkpoints.resume.external_loader import follow_external_loader
 from ..checkpoints.round_setup import RoundCheckpoints
 from ..commands import SAVE_NOW
@@ -196,13 +195,13 @@ def _run_resiliently(
                 check_data_order(patches, import_module(LOADERS), round, config, first_size, loaded)
             watch_end_of_data(patches, import_module(LOADERS), bridge)
             checkpoints = call_checkpoints.begin_round(round, bridge)
+            bridge.guard_loads(checkpoints, patches)
             skip = functools.partial(_skip_steps, round, patches, bridge, checkpoints, given.get("forward_step_func"))
             callbacks.register("on_train_start", skip)
             if checkpoints is not None:
                 bridge.connect(checkpoints, patches)
                 modules = import_module(LOADERS), _module("train")
                 follow_external_loader(patches, round, bridge, checkpoints.load, *modules, remedy=LOADER_REMEDY)
-                callbacks.register("on_train_start", functools.partial(check_adapter_buffers, round, bridge))
             AfterStep(_module("train"), bridge, progress, checkpoints).connect(patches)
             log_features(blocks, round, checkpoints)
             finalize_config(config)

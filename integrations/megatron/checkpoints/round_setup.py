@@ -23,7 +23,7 @@ from ....protocol.control.script_requests import (
     STANDBY_SAVE,
 )
 from ....protocol.host.paths import absolute_path, is_same_directory
-from ....protocol.patching.patches import Patches, imported_value
+from ....protocol.patching.patches import Patches
 from ....worker_runtime import Round
 from ....worker_runtime.training.boundary.files import is_url
 from ....worker_runtime.training.runtime_notes import cycle_of, report_training_phase, risk_of
@@ -31,6 +31,7 @@ from ..commands import OWN_ROLLBACK, declare_limits
 from ..protocols import CheckpointOptions, TrainContext
 from ..settings import has_automatic_local_interval, warn_of_failing_resumes, warn_once
 from ..training_fields import jobs_path
+from .fp8_pickles import ALLOW_PICKLES, is_refused_by_user
 from .framework import Framework
 from .megatron_writer.guarded_saves import MegatronSaves
 from .origin import is_evaluation, omitted_state
@@ -40,8 +41,6 @@ from .resume.loading import CheckpointLoad
 from .standbys.eligibility import StandbySupport, starts_elsewhere
 from .standbys.saving import MegatronStandbys
 from .writer_choice import WriterChoice, blocking_features, has_foreign_manager
-
-OPTIONAL_INTERNALS = ("_extra_state",)
 
 
 @dataclass
@@ -261,9 +260,8 @@ def warn_of_unloadable_state(round: Round, model: Any) -> None:
     if not getattr(model, "fp8", None) or model.fp8_recipe != "delayed":
         return
     problem = "fp8_recipe = delayed: no resume is possible, so a fault ends the job or starts it over, because"
-    is_allowed = imported_value("transformer_engine.pytorch._extra_state", "unsafe_pickle_extra_state_enabled")
-    if is_allowed and not is_allowed():
-        fix = "export NVTE_ALLOW_UNSAFE_PICKLE_EXTRA_STATE=1 if you trust the checkpoints, or use another recipe"
+    if is_refused_by_user():
+        fix = f"unset {ALLOW_PICKLES}, or use another recipe"
         warn_of_failing_resumes(round, f"{problem} Transformer Engine refuses to load its state; {fix}")
     # A layer with FP8 weights loads its state before Megatron's hook has merged the states of its experts.
     has_grouped_weights = all(getattr(model, name, None) for name in ("fp8_param", "moe_grouped_gemm"))

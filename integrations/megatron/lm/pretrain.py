@@ -36,6 +36,7 @@ from ..checkpoints.collectives import from_rank_zero
 from ..checkpoints.megatron_writer.save_workers import kill_workers, schedule_async_save, tracking_workers
 from ..checkpoints.origin import BatchSplit, current_split, split_of
 from ..checkpoints.resume.external_loader import follow_external_loader
+from ..checkpoints.resume.verified_reads import verify_reads
 from ..checkpoints.round_setup import CallCheckpoints, RoundCheckpoints
 from ..commands import LIVE_SETTINGS, SAVE_NOW, declare_limits
 from ..data_order import BUILD_LOADERS, Loaded, check_data_order, first_world_size
@@ -236,6 +237,7 @@ class _Pretraining:
             _leave_saves_alone(patches, round, config)
         else:
             checkpoints = self._call_checkpoints.begin_round(round, megatron)
+        verify_reads(patches, None if checkpoints is None else checkpoints.load)
         skip = functools.partial(skip_steps, round, patches, megatron, checkpoints, is_bridge=False)
         patches.before(_module("training"), "train", skip)
         if checkpoints is not None:

@@ -109,7 +109,7 @@ def test_a_resume_that_drops_the_fp8_state_differs(pretrain, plain_states):
 @pytest.mark.parametrize(
     ("model", "allows_pickle", "remedy", "error"),
     [
-        pytest.param({}, "0", f"{ALLOW_PICKLE}=1", ALLOW_PICKLE, id="pickle"),
+        pytest.param({}, "0", f"unset {ALLOW_PICKLE}", ALLOW_PICKLE, id="pickle"),
         pytest.param(EXPERTS | {"expert_model_parallel_size": 1}, "1", "fp8_param_gather", "must match", id="experts"),
     ],
 )
