@@ -132,21 +132,28 @@ def _cyclic_position(sampler: Any, split: BatchSplit) -> tuple[int, ...]:
     return epoch, consumed, total - total % split.micro_batch_size  # most versions shuffle only whole microbatches
 
 
-def _loaded_directory(loaded: Loaded) -> Path | None:
+def _loaded_directory(root: object, step: int) -> Path | None:
     """Return the directory of the checkpoint that Megatron has read, unless perdure has restored it."""
-    directory = ResumeCandidate(loaded.step, None, str(loaded.root)).path
+    directory = ResumeCandidate(step, None, str(root)).path
     if directory.parent.name == directory.name:  # the root is the checkpoint's own directory
         directory = directory.parent
-    if loaded.root and directory.is_dir():
+    if root and directory.is_dir():
         return directory
     return None
 
 
-def _loaded_origin(round: Round, loaded: Loaded) -> Origin | None:
-    if directory := _loaded_directory(loaded):
+def read_origin_of_step(root: object, step: int) -> Origin | None:
+    """Return the origin of the checkpoint that Megatron has read from the directory `root`, if it has one."""
+    if directory := _loaded_directory(root, step):
         with suppress(ValueError):
             return read_origin(directory)
-    elif round.resume is not None and round.resume.step == loaded.step:
+    return None
+
+
+def _loaded_origin(round: Round, loaded: Loaded) -> Origin | None:
+    if _loaded_directory(loaded.root, loaded.step):
+        return read_origin_of_step(loaded.root, loaded.step)
+    if round.resume is not None and round.resume.step == loaded.step:
         return read_resumed_origin(round)
     return None
 
@@ -158,7 +165,8 @@ def _saved_split(round: Round, loaded: Loaded, origin: Origin | None, first_size
     if loaded.recorded is not None:
         return loaded.recorded
     size = _launched_size(round, first_size)
-    if round.resume is not None and round.resume.step == loaded.step and _loaded_directory(loaded) is None:
+    is_restored = _loaded_directory(loaded.root, loaded.step) is None
+    if is_restored and round.resume is not None and round.resume.step == loaded.step:
         size = round.resume.world_size
     current = loaded.current
     return replace(current, world_size=size, replicas=current.replicas * size // current.world_size)

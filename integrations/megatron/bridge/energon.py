@@ -1,4 +1,7 @@
-"""Corrects the state that an Energon loader reports for a worker that has not delivered a batch yet.
+"""Lets Bridge save and restore the true state of an Energon loader.
+
+Bridge saves only a loader that has `save_state`. Its builder of version 0.6 and its providers for diffusion models pass
+on `iter(loader)`, a generator without that method. So the loader becomes its own iterator.
 
 A worker's state is a snapshot, and the number of batches that it has delivered since. After a restore, Energon 7
 forgets that number until the worker's next batch. A state that is saved in between would repeat those batches. Without
@@ -6,15 +9,53 @@ perdure that is rare, but a stop or a standby checkpoint often follows a resume 
 """
 
 import copy
+import os
 from collections.abc import Callable
 from itertools import repeat
 from types import ModuleType
 from typing import Any
 from weakref import WeakKeyDictionary
 
-from ....protocol.patching.patches import Patches
+from ....checkpoint_io.format.names import committed_name
+from ....protocol.patching.patches import Patches, argument, imported_value
+from ....worker_runtime.training.boundary.files import is_url
 
 LOADERS = "megatron.energon.savable_loader"
+WRAPPER_MODULE = "megatron.bridge.data.energon.base_energon_datamodule"
+WRAPPER = "EnergonDataloader"
+LOAD_LOADER = "maybe_load_dataloader_state"
+
+
+def keep_loader_states(patches: Patches, setup: ModuleType) -> None:
+    """Apply all of this module's patches until `patches` ends. setup: Bridge's module that calls `LOAD_LOADER`"""
+
+    def iterate(loader: object) -> object:
+        return loader
+
+    def patch(module: ModuleType) -> None:
+        wrapper = getattr(module, WRAPPER, None)
+        if hasattr(wrapper, "restore_state"):
+            patches.replace(wrapper, "__iter__", iterate)
+
+    patches.when_imported(WRAPPER_MODULE, patch)
+    patches.wrap(setup, LOAD_LOADER, _load_if_saved)
+    correct_early_states(patches)
+
+
+def _load_if_saved(original: Callable[..., None], *args: Any, **kwargs: Any) -> None:
+    """Accept a checkpoint without a state, as Bridge 0.8 does. Bridge 0.6 raises if another step has one."""
+    root = argument(original, "dataloader_load_path", args, kwargs)
+    step = argument(original, "iteration", args, kwargs)
+    is_local = root and not is_url(root) and os.path.isdir(root)
+    if is_local and committed_name(step) not in os.listdir(root):
+        return
+    original(*args, **kwargs)
+
+
+def is_at_beginning(loader: Any) -> bool:
+    """Whether `loader` is Energon's, and has workers that have been neither started nor restored."""
+    wrapper = imported_value(WRAPPER_MODULE, WRAPPER)
+    return type(loader) is wrapper and loader.save_state() is None
 
 
 def correct_early_states(patches: Patches) -> None:

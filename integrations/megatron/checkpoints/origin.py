@@ -46,10 +46,17 @@ class BatchSplit(msgspec.Struct, frozen=True):
 
 
 class FirstBatches(msgspec.Struct, frozen=True):
-    """The hashes of the first two batches that rank 0 has taken from an external loader, after `step`."""
+    """How an external loader has begun, after `step`.
+
+    hashes: those of the first batches that rank 0 has taken.
+    samples: the count of consumed samples at that step. None before release 0.11.
+    others: the hashes of some other ranks' first batches. Empty before release 0.11.
+    """
 
     step: int
     hashes: tuple[int, ...]
+    samples: int | None = None
+    others: tuple[int, ...] = ()
 
 
 class Origin(msgspec.Struct):
@@ -72,6 +79,7 @@ class Origin(msgspec.Struct):
     data: the result of `data_options`. Empty before release 0.9.
     first_step: the step of the training's first load, such as one from another directory. 0 before release 0.10.
     first_batches: None without an external loader, and before release 0.10. Only rank 0 knows them.
+    resumed_batches: the same for the latest resume at which the loader has begun with other batches, if any.
     has_router_buffers: adapters were saved with all of the routers' buffers. False before release 0.11.
     """
 
@@ -93,6 +101,7 @@ class Origin(msgspec.Struct):
     data: dict[str, str] = {}
     first_step: int = 0
     first_batches: FirstBatches | None = None
+    resumed_batches: FirstBatches | None = None
     has_router_buffers: bool = False
 
     @property

@@ -102,11 +102,13 @@ class Provider(DatasetProvider):
     dataloader_type: str = "external"
     skip_getting_attention_mask_from_dataset: bool = False
     hides_state: bool = False
-    """Give Bridge a generator, as the builder of Bridge 0.6 does."""
+    """Give Bridge a generator of the script's own."""
 
     def build_datasets(self, context):
         loader = new_loader(context.pg_collection)
-        return iter(loader) if self.hides_state else loader, None, None
+        if self.hides_state:
+            return (batch for batch in loader), None, None
+        return iter(loader), None, None  # as the builder of Bridge 0.6 and the providers of FLUX do
 
 
 def recipe():

@@ -1,23 +1,18 @@
 """tiny_bridge.py with an external loader, whose batches have an attention mask as their largest tensor.
 
 loader: "generator" starts over after a resume, and "positioned" skips the consumed samples. "gpu" is like the latter,
-    with all tensors on the GPU. "energon" is the real Energon, from the builder of the installed Bridge.
+    with all tensors on the GPU. "short" starts over, and ends after three batches.
     "manual" is the example of docs/megatron.md.
 """
 
-import io
 import itertools
 import json
 import os
 import sys
-import tarfile
 from dataclasses import dataclass
-from importlib import import_module
-from pathlib import Path
-from types import SimpleNamespace
 
 import perdure.megatron  # noqa: F401  (the launcher looks for this import)
-from perdure.tests.integrations.megatron import bridge_imports, manual, tiny_bridge
+from perdure.tests.integrations.megatron import manual, tiny_bridge
 
 # isort: split
 import torch
@@ -48,48 +43,6 @@ def stream(loader, consumed):
         yield {name: each.cuda() for name, each in batch.items()} if loader == "gpu" else batch
 
 
-def write_samples(folder):
-    from megatron.energon.flavors.webdataset.base_webdataset import BaseWebdatasetFactory
-
-    folder.mkdir()
-    with tarfile.open(folder / "0.tar", "w") as archive:
-        for number in map(str, range(400)):
-            member = tarfile.TarInfo(f"{number}.txt")
-            member.size = len(number)
-            archive.addfile(member, io.BytesIO(number.encode()))
-    BaseWebdatasetFactory.prepare_dataset(folder, ["0.tar"], split_parts_patterns=[("train", ".*")], workers=1)
-    kind = "sample_type: {__module__: megatron.energon, __class__: TextSample}\nfield_map: {text: txt}\n"
-    (folder / ".nv-meta/dataset.yaml").write_text(kind)
-
-
-def energon_loaders(context):
-    """Call Bridge's builder, with a task encoder for text."""
-    sys.path.append(str(Path(sys.prefix).parent / "packages/cuda/bridge-requirements"))
-    for name in [name for name in sys.modules if name.startswith("megatron.bridge.data.energon")]:
-        del sys.modules[name]  # these have seen a stand-in for Energon
-    energon = import_module("megatron.energon")
-    bridge_imports.enter_package("megatron.bridge.data.energon")
-    modules = import_module("megatron.bridge.data.energon.base_energon_datamodule")
-    builder = import_module("megatron.bridge.data.builders.energon")
-
-    class Encoder(energon.TaskEncoder):
-        @energon.stateless
-        def batch(self, samples):
-            return batch_of([int(sample.text) for sample in samples])
-
-    builder.EnergonMultiModalDataModule = modules.EnergonMultiModalDataModule
-    builder.build_energon_task_encoder = lambda config: Encoder()
-    folder = Path("samples").absolute()
-    if not folder.exists():
-        write_samples(folder)
-    config = SimpleNamespace(
-        validate=lambda: None, path=str(folder), do_validation=False, seq_length=LENGTH, micro_batch_size=2,
-        num_workers=2, num_val_workers=0, pin_memory=False, shuffle_buffer_size=20, max_samples_per_sequence=None,
-        packing_buffer_size=None, dataset_kwargs={},
-    )  # fmt: skip
-    return builder.EnergonDatasetBuilder(config).build(context)
-
-
 @dataclass(kw_only=True)
 class Provider(DatasetProvider):
     loader: str
@@ -98,8 +51,8 @@ class Provider(DatasetProvider):
     skip_getting_attention_mask_from_dataset: bool = False
 
     def build_datasets(self, context):
-        if self.loader == "energon":
-            return energon_loaders(context)
+        if self.loader == "short":
+            return itertools.islice(stream("generator", 0), 3), None, None
         if self.loader == "manual":
             replicas = context.pg_collection.dp
             return ManualsLoader(batch_of, 2, replicas.rank(), replicas.size()), None, None

@@ -1,6 +1,8 @@
 """Bridge jobs with the real Energon have plain Bridge's samples and bits after any fault."""
 
+import json
 import re
+import shutil
 import tarfile
 
 import pytest
@@ -82,6 +84,23 @@ def test_a_pipeline_goes_through_the_faults_of_the_guides_column(pretrain, asser
         ("A lost node loses", "The steps since the local checkpoint"),
         ("A preemption or the time limit, with time to save, loses", "No step"),
     }
+
+
+def test_bridge_0_6_catches_up_a_checkpoint_without_a_state_and_then_keeps_one(pretrain, assert_like_plain):
+    given = energon_options(steps=8, checkpoint=RARE | {"save_interval": 3})
+    given["blocks"]["train"]["exit_interval"] = 2
+    saved = run(pretrain, given, old="0.6").home / "checkpoints"
+    (saved / "energon/iter_0000002").rename(saved / "energon/iter_0000001")  # only another step has a state
+    origin = saved / "iter_0000002/perdure_origin.json"
+    origin.write_text(json.dumps(json.loads(origin.read_text()) | {"first_batches": None}))
+    for standby in saved.glob("standby_*"):
+        shutil.rmtree(standby)
+
+    job = run(pretrain, energon_options("dp", ["kill:0:6"], steps=8, checkpoint=RARE | {"save_interval": 3}), old="0.6")
+    assert resumed_from(job)[:2] == [0, 2]
+    assert resumed_from(job)[2] >= 3
+    assert [line["text"] for line in job.log() if "started over" in line["text"]] == [Mentions("2 batches", "state")]
+    assert_like_plain(job, steps=8, old="0.6")
 
 
 def test_a_state_is_right_before_every_worker_has_delivered(plain):

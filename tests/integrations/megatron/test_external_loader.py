@@ -1,27 +1,28 @@
-"""An external loader that starts over after a resume is reported, and one that finds its own position is not."""
+"""An external loader that has started over is caught up after a resume, and any other one is left alone."""
 
+import sys
 from dataclasses import make_dataclass
-from itertools import count
+from itertools import chain, count, cycle, islice
 from types import SimpleNamespace
 from unittest import mock
 
 import pytest
 import torch
 
-from perdure.integrations.megatron.checkpoints.origin import FirstBatches, Origin, decode_origin
-from perdure.integrations.megatron.checkpoints.resume import external_loader
-from perdure.integrations.megatron.checkpoints.resume.external_loader import StartWatch, follow_external_loader
+from perdure.integrations.megatron.checkpoints.origin import BatchSplit, Origin, ResumeCandidate, decode_origin
+from perdure.integrations.megatron.checkpoints.resume import catch_up, external_loader, first_batches
 from perdure.protocol.patching.patches import Patches
+from perdure.worker_runtime.training.data.resizing import DataMismatch
 
 from ...mentions import Mentions
 from ...suites import in_release
 from . import lm_jobs
-from .jobs import BRIDGES, DEADLINE_S, IN_PROCESS, TWO_STAGES, logged, options, resumed_from
+from .jobs import BRIDGES, DEADLINE_S, IN_PROCESS, TWO_STAGES, logged, options, reports, resumed_from, weights
 
 in_bridge_group = pytest.mark.xdist_group("bridge")
 release = pytest.mark.release
 
-NO_STATE = "must find its own position"
+CANNOT_TELL = "cannot tell whether the external loader"
 STARTED_OVER = "has started over"
 STORED_ORIGIN = '{"format":1,"first_batches":{"step":0,"hashes":[11531156962708518879,8131555107986611709]}}'
 EnergonBatch = make_dataclass("EnergonBatch", ["__restore_key__", "tokens"], slots=True)
@@ -31,55 +32,14 @@ def batch(number):
     return {"tokens": torch.full((2, 4), number), "mask": torch.ones(2, 4, 4), "worker": torch.randint(2**30, (2,))}
 
 
-def train(saved, step, batches):
-    """Return the origin that a round stores after `batches`, and its number of warnings."""
-    origin, warn = Origin(), mock.Mock()
-    watch = StartWatch(origin, saved, step, warn)
-    for each in batches:
-        watch.note(each)
-    return decode_origin(origin.to_json()), warn.call_count
-
-
-@pytest.mark.parametrize(
-    "make",
-    [batch, lambda n: EnergonBatch(torch.randint(2**30, (9, 9)), batch(n)["tokens"]), lambda n: [str(n), 1]],
-    ids=["dict", "dataclass", "text"],
-)
-@pytest.mark.parametrize(
-    ("first", "later", "warnings"),
-    [
-        ([1, 2, 3], [1, 2, 3], 1),
-        ([1, 2, 3], [1], 1),
-        ([1, 2, 3], [4, 1, 2], 0),
-        ([1, 1, 2], [1, 2], 0),
-        ([1], [1, 2], 1),
-        ([1], [1, 1], 0),
-        ([1], [2, 3], 0),
-    ],
-)
-def test_a_resume_that_begins_with_the_trainings_first_batch_gets_one_warning(make, first, later, warnings):
-    saved, _ = train(None, 0, map(make, first))
-    assert train(saved, 3, map(make, later)) == (saved, warnings)
-
-
-def test_the_first_batches_are_stored_data():
-    saved = decode_origin(STORED_ORIGIN)
-    assert train(saved, 3, [batch(1)])[1] == 1
-    assert train(saved, 0, [batch(1), batch(2)]) == (saved, 0)  # not a later step
-
-
-def test_a_training_of_an_earlier_release_keeps_the_batches_of_its_next_resume():
-    saved, warnings = train(decode_origin('{"format":1}'), 3, [batch(1), batch(2)])
-    assert (saved.first_batches, warnings) == (FirstBatches(3, mock.ANY), 0)
-    assert train(saved, 6, [batch(1)])[1] == 1
-
-
-@pytest.mark.parametrize("odd", [None, object(), {"tokens": torch.ones(2, 4, device="meta")}, mock.MagicMock(dict)])
-def test_a_batch_that_cannot_be_read_is_not_kept(odd):
-    assert train(None, 0, [odd, batch(1), batch(2)]) == (Origin(), 0)
+def batches(numbers):
+    return map(batch, numbers)
 
 
 class RerunDataIterator:
+    __module__ = "megatron"
+    replaying = False
+
     def __init__(self, iterable):
         self.iterable = iterable
 
@@ -87,116 +47,370 @@ class RerunDataIterator:
         return next(self.iterable)
 
 
+class Restorable:
+    __module__ = "script"
+
+    def __init__(self, numbers):
+        self.numbers = numbers
+
+    def __next__(self):
+        return batch(next(self.numbers))
+
+    def restore_state(self, state): ...
+
+
+class Megatron:
+    """A stand-in for one rank's rounds. Each microbatch has two samples, and each round resumes from the last one."""
+
+    def __init__(self, monkeypatch):
+        self.step = self.consumed = 0
+        self.saved = None
+        self.microbatches = 1
+        self.split = BatchSplit(1, 1, 2)
+        self.other_rank = []
+        """The first batches of another rank."""
+        self.config = SimpleNamespace(
+            dataset=SimpleNamespace(dataloader_type="external"),
+            train=SimpleNamespace(iterations_to_skip=[]),
+            checkpoint=SimpleNamespace(load=None),
+        )
+        self.restores_loader = False
+        self.is_own = True
+        self.check = mock.Mock(is_in_rerun=False)
+        self.warnings = []
+        calculator = SimpleNamespace(
+            get_num_microbatches=lambda: self.microbatches,
+            get_current_running_global_batch_size=lambda: 2 * self.microbatches,
+        )
+        monkeypatch.setitem(sys.modules, external_loader.CALCULATOR, calculator)
+        monkeypatch.setattr(external_loader, "ORIGINAL", __name__)
+        monkeypatch.setattr(external_loader, "warn_once", lambda round, text: self.warnings.append(text))
+        monkeypatch.setattr(external_loader, "from_rank_zero", lambda function: function())
+        monkeypatch.setattr(external_loader, "read_origin_of_step", lambda root, step: self.saved)
+        monkeypatch.setattr(catch_up, "lowest", lambda number: number)
+        for module in (external_loader, catch_up):
+            monkeypatch.setattr(module, "current_check", lambda: self.check)
+        for module in (external_loader, first_batches):
+            monkeypatch.setattr(module, "gathered", self.gathered)
+
+    def gathered(self, own):
+        return [own, [first_batches.identity_of(batch(number)) for number in self.other_rank]]
+
+    def train(self, loader, steps, *, unread=(), restores=False, is_at_beginning=False, before_step=None):
+        """Run a round, and return the batches that it has trained on. unread: the loaders of more virtual stages"""
+        self.iterator = RerunDataIterator(loader)
+        training = [self.iterator, *map(RerunDataIterator, unread)] if unread else self.iterator
+        self.round = mock.MagicMock(rank=0, settings=SimpleNamespace(section_timeouts={"setup": 600}))
+        loop = SimpleNamespace(
+            build_train_valid_test_data_iterators=lambda: (training, None, None),
+            update_num_microbatches=lambda consumed_samples: None,
+            train_step=self.read_step,
+        )
+        chosen = ResumeCandidate(self.step, self.saved) if self.step and self.is_own else None
+        load = SimpleNamespace(origin=Origin(split=self.split), chosen=chosen, own_checkpoint=chosen)
+        trained = []
+        with Patches() as patches:
+            external_loader.follow_external_loader(
+                patches, self.round, self, load, loop, loop, remedy="seek", is_at_beginning=lambda _: is_at_beginning
+            )
+            assert loop.build_train_valid_test_data_iterators()[0] is training
+            if restores:
+                loader.restore_state({})
+            for _ in range(steps):
+                loop.update_num_microbatches(self.consumed)
+                if self.step + 1 in self.config.train.iterations_to_skip:
+                    self.read_step()
+                else:
+                    if before_step:
+                        before_step(self.step)
+                    trained += loop.train_step()
+                self.step += 1
+                self.consumed += 2 * self.microbatches
+        self.saved = decode_origin(load.origin.to_json())
+        return trained
+
+    def read_step(self):
+        return [next(self.iterator) for _ in range(self.microbatches)]
+
+    def numbers(self, loader, steps, **options):
+        return [int(each["tokens"][0, 0]) for each in self.train(loader, steps, **options)]
+
+    @property
+    def lines(self):
+        return [call.args[0] for call in self.round.log.call_args_list]
+
+
 @pytest.fixture
-def follow(monkeypatch):
-    """Return a function that follows a stand-in for Megatron, whose builder returns `training`."""
-    check, warn = mock.Mock(is_in_rerun=False, has_external_loader=False), mock.Mock()
-    monkeypatch.setattr(external_loader, "ORIGINAL", __name__)
-    monkeypatch.setattr(external_loader, "current_check", lambda: check)
-    monkeypatch.setattr(external_loader, "warn_once", warn)
-
-    def start(training, kind="external"):
-        module = SimpleNamespace(train_step=lambda *iterators: list(map(next, iterators)))
-        module.build_train_valid_test_data_iterators = lambda: (training, None, None)
-        framework = SimpleNamespace(step=0, config=SimpleNamespace(dataset=SimpleNamespace(dataloader_type=kind)))
-        load = SimpleNamespace(origin=Origin(), own_checkpoint=None)
-        follow_external_loader(patches, SimpleNamespace(rank=0), framework, load, module, module, remedy="")
-        assert module.build_train_valid_test_data_iterators()[0] is training
-        return SimpleNamespace(step=module.train_step, check=check, warnings=warn.call_count, origin=load.origin)
-
-    with Patches() as patches:
-        yield start
+def megatron(monkeypatch):
+    return Megatron(monkeypatch)
 
 
-def test_only_the_first_run_of_a_step_notes_batches_and_only_those_of_the_training(follow):
-    first, second, validation = (RerunDataIterator(count(start)) for start in (10, 20, 30))
-    megatron = follow([first, second])
-    next(first)  # a skipped step
-    assert megatron.origin.first_batches is not None
-    assert megatron.step(first, validation, second) == [11, 30, 20]
-    megatron.check.is_in_rerun = True
-    megatron.step(first, second)
-    assert megatron.check.note_taken.call_args_list == [mock.call(0, 11), mock.call(1, 20)]
-
-
-RESTORABLE = RerunDataIterator(SimpleNamespace(restore_state=None))
+@pytest.mark.parametrize("first_steps", [1, 2, 30])
+def test_a_loader_that_has_started_over_is_caught_up_at_each_resume(megatron, first_steps):
+    trained = megatron.numbers(batches(count()), first_steps)
+    for _ in range(2):
+        dropped = megatron.step
+        loader = batches(count())
+        trained += megatron.numbers(loader, 3)
+        assert megatron.lines[0] == Mentions(STARTED_OVER, f"the {dropped} batches", "s remain", "seek")
+        assert megatron.round.pause.call_count == dropped
+        assert megatron.iterator.iterable is loader
+    assert trained == list(range(first_steps + 6))
+    assert not megatron.warnings
 
 
 @pytest.mark.parametrize(
-    ("training", "kind", "warnings"),
+    "make",
+    [lambda n: EnergonBatch(torch.randint(2**30, (9, 9)), batch(n)["tokens"]), lambda n: [str(n), 1]],
+    ids=["dataclass", "text"],
+)
+def test_batches_may_have_other_classes(megatron, make):
+    megatron.train(map(make, count()), 5)
+    (trained,) = megatron.train(map(make, count()), 1)
+    assert first_batches.identity_of(trained) == first_batches.identity_of(make(5))
+
+
+def test_a_ramp_up_and_skipped_steps_count_by_their_samples(megatron):
+    megatron.config.train.iterations_to_skip = [1, 6]
+    assert megatron.numbers(batches(count()), 3) == [1, 2]
+    megatron.microbatches = 4
+    assert megatron.numbers(batches(count()), 2) == list(range(3, 11))
+    assert megatron.numbers(batches(count()), 2) == [15, 16, 17, 18]
+
+
+@pytest.mark.parametrize(
+    ("before", "later"),
     [
-        (RerunDataIterator(count()), "external", 1),
-        ([RESTORABLE], "external", 1),
-        (RESTORABLE, "external", 0),
-        (None, "external", 0),
-        (RerunDataIterator(count()), "single", 0),
+        ([1, 2, 3], [4, 1, 2, 3]),
+        ([1, 2, 3], [1, 5, 6, 7]),
+        ([1, 2, 3, 4, 5], [1, 2, 3, 9, 8]),
+        ([1, 1, 2], [1, 2, 3]),
+        ([1], [1, 1, 2]),
     ],
 )
-def test_only_an_external_loader_without_restore_state_must_find_its_position(follow, training, kind, warnings):
-    megatron = follow(training, kind)
-    assert (megatron.warnings, megatron.check.has_external_loader) == (warnings, kind == "external")
+def test_a_loader_with_other_batches_is_left_alone(megatron, before, later):
+    megatron.train(batches(before), len(before))
+    loader = batches(later)
+    assert megatron.numbers(loader, len(later)) == later
+    assert megatron.iterator.iterable is loader
+    assert not megatron.lines
+    assert not megatron.warnings
+
+
+def test_a_loader_that_finds_the_start_of_an_epoch_gets_there_again(megatron):
+    megatron.train(batches(cycle(range(5))), 10)
+    assert megatron.numbers(batches(cycle(range(5))), 3) == [0, 1, 2]
+
+
+def test_all_replicas_must_have_started_over(megatron):
+    megatron.other_rank = [100]
+    megatron.train(batches(cycle(range(5))), 5)
+    megatron.other_rank = [105]
+    megatron.train(batches(cycle(range(5))), 1)
+    assert not megatron.lines
+    assert megatron.warnings == [Mentions(CANNOT_TELL, "another rank")]
+
+
+def test_a_callback_may_set_the_position_at_the_start_of_a_step(megatron):
+    steps = [0]
+    for first in (0, 3):
+        steps.append(0)
+        loader = (batch(steps[-1]) for _ in count())
+        assert megatron.numbers(loader, 3, before_step=steps.append) == [first, first + 1, first + 2]
+    assert not megatron.lines
+
+
+def test_a_restored_loader_is_not_read_ahead(megatron):
+    megatron.train(Restorable(cycle(range(5))), 5)
+    known = megatron.saved.first_batches
+    loader = Restorable(iter([0]))
+    assert megatron.numbers(loader, 1, restores=True) == [0]
+    assert "restore_state" not in vars(loader)
+    assert (megatron.saved.first_batches, megatron.saved.resumed_batches) == (known, None)
+
+
+def test_other_data_continues_from_the_step_at_which_it_has_begun(megatron):
+    megatron.train(batches(count()), 5)
+    assert megatron.numbers(batches(count(100)), 3) == [100, 101, 102]
+    assert megatron.numbers(batches(count(100)), 1) == [103]
+
+
+def test_a_checkpoint_of_release_0_10_is_served(megatron):
+    megatron.saved = decode_origin(STORED_ORIGIN)
+    megatron.step, megatron.consumed = 3, 6
+    assert megatron.numbers(batches(count(1)), 1) == [4]
+
+
+def test_without_evidence_a_loader_is_left_alone_with_a_warning(megatron):
+    megatron.step, megatron.consumed = 3, 6
+    assert megatron.numbers(batches(count()), 2) == [0, 1]
+    assert megatron.warnings == [Mentions(CANNOT_TELL, "seek")]
+    assert megatron.numbers(batches(count()), 1) == [2]
+
+
+def test_a_loader_that_reports_its_beginning_needs_no_known_batches(megatron):
+    megatron.step, megatron.consumed = 3, 6
+    assert megatron.numbers(batches(count()), 1, is_at_beginning=True) == [3]
+
+
+@pytest.mark.parametrize(("dataloader_load", "first"), [(None, 5), ("", 0)])
+def test_a_load_from_another_directory_continues_unless_the_script_asks_for_a_new_start(
+    megatron, dataloader_load, first
+):
+    megatron.train(batches(count()), 5)
+    megatron.is_own = False
+    megatron.config.dataset.dataloader_load = dataloader_load
+    assert megatron.numbers(batches(count()), 2) == [first, first + 1]
+    megatron.is_own = True
+    assert megatron.numbers(batches(count()), 1) == [first + 2]
+
+
+@pytest.mark.parametrize("odd", [None, object(), {"tokens": torch.ones(2, 4, device="meta")}, batch(1)])
+def test_batches_that_cannot_be_told_apart_are_no_evidence(megatron, odd):
+    megatron.train(cycle([odd]), 5)
+    megatron.train(iter([odd]), 1)
+    assert megatron.warnings == [Mentions(CANNOT_TELL)]
+
+
+def test_another_batch_size_gets_a_warning(megatron):
+    megatron.train(batches(count()), 5)
+    megatron.split = BatchSplit(1, 1, 4)
+    megatron.train(batches(count(100)), 1)
+    assert megatron.warnings == [Mentions(CANNOT_TELL, "size")]
+
+
+def failing():
+    raise OSError("no such shard")
+    yield
+
+
+@pytest.mark.parametrize("left", [1, 7])
+@pytest.mark.parametrize(("rest", "words"), [(tuple, "ended"), (failing, "no such shard")])
+def test_a_loader_that_ends_or_fails_on_the_way_ends_the_job_before_a_step(megatron, left, rest, words):
+    megatron.train(batches(count()), 9)
+    with pytest.raises(DataMismatch) as raised:
+        megatron.train(chain(batches(range(left)), rest()), 1)
+    assert str(raised.value) == Mentions(words, f"{left} of the 9 batches")
+    assert megatron.step == 9
+
+
+def test_a_loader_that_fails_at_once_keeps_its_own_error(megatron):
+    megatron.train(batches(count()), 9)
+    with pytest.raises(OSError, match="no such shard"):
+        megatron.train(failing(), 1)
+
+
+def test_each_distinct_loader_is_caught_up_once_and_fails_only_if_it_is_read(megatron):
+    megatron.train(batches(count()), 5)
+    shared, second = batches(count()), count(100)
+    assert megatron.numbers(shared, 1, unread=[shared, second, failing(), None]) == [5]
+    assert next(second) == 105
+
+
+@pytest.mark.parametrize("seeks", [False, True])
+def test_the_generators_get_only_the_draws_of_the_trained_batches(megatron, seeks):
+    megatron.train(batches(count()), 5)
+    torch.manual_seed(0)
+    expected = [each["worker"].tolist() for each in islice(batches(count()), 2)]
+    torch.manual_seed(0)
+    trained = megatron.train(batches(count(5 if seeks else 0)), 2, unread=[batches(count())])
+    assert [each["worker"].tolist() for each in trained] == expected
+
+
+def test_a_long_catch_up_repeats_its_estimate(megatron):
+    now = [0]
+
+    def slow():
+        while True:
+            now[0] += 1
+            yield None
+
+    megatron.train(iter([]), 0)
+    catch_up.catch_up(megatron.round, catch_up.read_ahead([RerunDataIterator(slow())]), 3600, "", lambda: now[0])
+    assert now == [3600]
+    assert megatron.lines[0] == Mentions("8 are done", "3592 s")
+    assert 12 <= len(megatron.lines) <= 20
+
+
+def test_only_the_first_run_of_a_step_gives_its_batches_to_the_check(megatron):
+    megatron.config.train.iterations_to_skip = [1]
+    megatron.train(count(10), 3, before_step=lambda step: setattr(megatron.check, "is_in_rerun", step == 2))
+    assert megatron.check.note_taken.call_args_list == [mock.call(0, 11)]
+
+
+def test_megatrons_own_loaders_are_not_followed(megatron):
+    megatron.config.dataset.dataloader_type = "single"
+    megatron.train(batches(count()), 3)
+    assert megatron.saved.first_batches is None
 
 
 # ---- jobs -------------------------------------------------------------------------------------------------------
 
 
-def run(pretrain, loader, faults=(), *, nproc=1, old=False, stop=None, warms_up=False, standbys=None, **blocks):
-    blocks["train"] = {"train_iters": 8, "exit_interval": stop}
+def loader_options(loader, faults=(), *, stop=None, **blocks):
+    blocks["train"] = {"train_iters": 8, "exit_interval": stop} | blocks.get("train", {})
     blocks["checkpoint"] = {"save_interval": 4, "async_save": False} | blocks.get("checkpoint", {})
-    given = options("dp", faults, **blocks) | {"loader": loader}
+    return options("dp", faults, **blocks) | {"loader": loader}
+
+
+def run(pretrain, loader, faults=(), *, nproc=1, code=0, warms_up=False, standbys=None, **blocks):
     settings = {"warm_up_stages": warms_up, "standby_interval": standbys}
-    job = pretrain(given, nproc=nproc, old=old, script="external_loader_job.py", **settings)
-    assert job.wait_end(DEADLINE_S) == 0, job.output()[-6000:]
+    job = pretrain(loader_options(loader, faults, **blocks), nproc=nproc, script=SCRIPT, **settings)
+    assert job.wait_end(DEADLINE_S) == code, job.output()[-6000:]
     return job
 
 
 def findings(job):
-    """Return how often the job has given each of the two warnings, and the results of its resumes."""
+    """Return how often the job has caught its loader up, and the results of its resumes."""
     texts = [line["text"] for line in job.log()]
-    counts = [sum(words in text for text in texts) for words in (NO_STATE, STARTED_OVER)]
-    return *counts, [(line["result"], line["comparison"]) for line in job.log("resume_check")]
+    assert not any(CANNOT_TELL in text for text in texts)
+    caught_up = {text.partition(":")[0] for text in texts if STARTED_OVER in text}
+    return len(caught_up), [(line["result"], line["comparison"]) for line in job.log("resume_check")]
 
 
+SCRIPT = "external_loader_job.py"
 STOPPED = [("unverified", "no_record")]
-OTHER_BATCH = [("not_exact", "other_batch")]
 VERIFIED = [("verified", "same_loss")]
 KILL = ["kill:0:8"]
 """By then, a thread has written the records of the steps after the checkpoint of step 4."""
+RERUNS = {"rerun_state_machine": {"rerun_mode": "report_determinism_stats"}}
+VIRTUAL_STAGES = TWO_STAGES | {"num_layers": 4, "virtual_pipeline_model_parallel_size": 2}
 
 
 @pytest.mark.fault
-@pytest.mark.not_exact
 @in_bridge_group
 @pytest.mark.parametrize(
-    ("loader", "old", "blocks"),
+    ("nproc", "blocks"),
     [
-        pytest.param("generator", False, {}, id="generator"),
-        pytest.param("energon", "0.6", {}, id="energon-0.6"),
-        pytest.param("generator", False, {"checkpoint": BRIDGES}, id="megatrons-writer", marks=release),
-        pytest.param("generator", False, {"rerun_state_machine": {"rerun_mode": "report_determinism_stats"}},
-                     id="reruns", marks=release),
+        pytest.param(2, {"model": VIRTUAL_STAGES, **RERUNS}, id="virtual-stages-and-reruns"),
+        pytest.param(1, {"checkpoint": BRIDGES, "train": {"iterations_to_skip": [3]}}, id="skip", marks=release),
     ],
-)  # fmt: skip
-def test_a_loader_that_starts_over_is_reported_after_a_stop_and_after_a_fault(pretrain, loader, old, blocks):
-    assert findings(run(pretrain, loader, old=old, stop=2, **blocks)) == (1, 0, [])
-    job = run(pretrain, loader, KILL, old=old, **blocks)
+)
+def test_a_generator_is_caught_up_after_a_stop_and_after_a_fault(pretrain, plain, nproc, blocks):
+    assert findings(run(pretrain, "generator", nproc=nproc, stop=2, **blocks)) == (0, [])
+    job = run(pretrain, "generator", KILL, nproc=nproc, **blocks)
     assert resumed_from(job) == [0, 2, 4]
-    assert findings(job) == (1, 2, STOPPED + OTHER_BATCH)
-    warning = next(line["text"] for line in job.log() if STARTED_OVER in line["text"])
-    assert warning == Mentions("consumed_train_samples", "existing checkpoint")
+    assert findings(job) == (2, STOPPED + VERIFIED)
+    line = next(line["text"] for line in job.log() if STARTED_OVER in line["text"])
+    assert line == Mentions("4 batches", "s remain", "consumed_train_samples")
+    undisturbed = loader_options("generator", **blocks | {"checkpoint": {"save": None, "load": None}})
+    assert weights(job) == weights(plain(undisturbed, nproc=nproc, script=SCRIPT))
 
 
 @pytest.mark.fault
 @in_bridge_group
-def test_the_manuals_loader_continues_the_training_of_a_generator(pretrain):
+def test_a_short_loader_ends_the_job_and_the_manuals_loader_continues_it(pretrain):
     job = run(pretrain, "generator", stop=2, standbys=1)
     assert "there are no standby checkpoints" in job.output()
     (features,) = (line["text"] for line in job.log() if "resiliency features" in line["text"])
     assert "standby" not in features
 
+    job = run(pretrain, "short", code=97)
+    assert job.reason() == Mentions("3 of the 4 batches")
+
     job = run(pretrain, "manual", KILL)
-    assert resumed_from(job) == [0, 2, 4]
-    assert findings(job) == (0, 0, STOPPED + VERIFIED)
+    assert resumed_from(job) == [0, 2, 2, 4]
+    assert findings(job)[1][-1:] == VERIFIED
     assert "no dataloader state" in job.output()
     assert "restoring dataloader state at iteration 4" in job.output()
 
@@ -206,42 +420,37 @@ def test_the_manuals_loader_continues_the_training_of_a_generator(pretrain):
 @pytest.mark.parametrize(("loader", "nproc"), [("positioned", 1), in_release("gpu", 1), in_release("positioned", 2)])
 def test_a_loader_that_finds_its_own_position_is_verified(pretrain, loader, nproc):
     blocks = {"model": TWO_STAGES} if nproc == 2 else {}
-    assert findings(run(pretrain, loader, KILL, nproc=nproc, **blocks)) == (1, 0, VERIFIED)
+    assert findings(run(pretrain, loader, KILL, nproc=nproc, **blocks)) == (0, VERIFIED)
 
 
 @pytest.mark.fault
 @in_bridge_group
 @release
 def test_a_warm_up_of_virtual_stages_keeps_their_batches_and_the_iterators_attributes(pretrain):
-    model = TWO_STAGES | {"num_layers": 4, "virtual_pipeline_model_parallel_size": 2}
-    job = run(pretrain, "positioned", KILL, nproc=2, warms_up=True, model=model)
+    job = run(pretrain, "positioned", KILL, nproc=2, warms_up=True, model=VIRTUAL_STAGES)
     assert logged(job, "stage_warm_up") == [Mentions("have warmed up")]
-    assert findings(job) == (1, 0, VERIFIED)
+    assert findings(job) == (0, VERIFIED)
 
 
 @pytest.mark.fault
-@pytest.mark.not_exact
 @in_bridge_group
 @release
 def test_a_reused_process_and_a_local_checkpoint_know_the_first_batch(pretrain):
     local = {"non_persistent_ckpt_type": "local", "non_persistent_local_ckpt_dir": "local"}
     local |= {"non_persistent_save_interval": 1, "save_interval": 8}
     job = run(pretrain, "generator", ["raise:0:4"], checkpoint=local, inprocess_restart=IN_PROCESS)
-    assert findings(job)[:2] == (1, 1)
+    assert findings(job)[0] == 1
 
 
 @pytest.mark.fault
 @in_bridge_group
-@pytest.mark.parametrize(
-    ("loader", "expected"),
-    [
-        pytest.param("generator", (1, 1, OTHER_BATCH), marks=pytest.mark.not_exact),
-        in_release("positioned", (1, 0, VERIFIED)),
-    ],
-)
-def test_megatron_lm(pretrain, loader, expected):
+@pytest.mark.parametrize(("loader", "catch_ups"), [("generator", 1), in_release("positioned", 0)])
+def test_megatron_lm_with_tensor_parallelism(pretrain, loader, catch_ups):
     arguments = "--save checkpoints --load checkpoints --save-interval 4 --train-iters 8 --dataloader-type external"
-    given = {"arguments": f"{arguments} --eval-iters 0", "loader": loader, "faults": KILL}
-    job = lm_jobs.run(pretrain, given, nproc=1)
-    assert findings(job) == expected
-    assert "get_train_state().consumed_train_samples" in job.output()  # as in tiny_megatron_lm.py
+    arguments += " --eval-iters 0 --tensor-model-parallel-size 2"
+    job = lm_jobs.run(pretrain, {"arguments": arguments, "loader": loader, "faults": KILL, "reports_batches": True})
+    assert findings(job) == (catch_ups, VERIFIED)
+    trained = {(each["rank"], each["step"], each["tokens"]) for each in reports(job, "batch")}
+    assert len(trained) == 2 * 8 * 2  # each repeated step has had the same two microbatches
+    if catch_ups:
+        assert "get_train_state().consumed_train_samples" in job.output()  # as in tiny_megatron_lm.py

@@ -198,9 +198,15 @@ ASSUMPTIONS = (
         ),
     ),
     Assumption(
-        "The builder returns an external training loader first, in a RerunDataIterator or a list of them. Bridge "
-        "restores only a single loader with restore_state.",
+        "Each iteration first passes the count of consumed samples to update_num_microbatches. That count grows by "
+        "the samples of all replicas' microbatches, also in a skipped step.",
         ("checkpoints/resume/external_loader.py",),
+        LOOPS,
+    ),
+    Assumption(
+        "The builder returns an external training loader first, in a RerunDataIterator or a list of them. Bridge "
+        "restores only a single loader with restore_state, from a directory that is named after the step.",
+        ("checkpoints/resume/external_loader.py", "bridge/energon.py"),
         (
             "megatron.bridge.data.loaders:build_train_valid_test_data_iterators",
             f"{LM}.training:build_train_valid_test_data_iterators",
