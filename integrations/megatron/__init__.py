@@ -14,6 +14,7 @@ from ...worker_runtime import NotSupervised, require
 from ...worker_runtime.training.rank_reads import watch_rank_reads
 from ...worker_runtime.training.script_group import run_unmodified, watch_script_group
 from .checkpoints.writer_choice import CheckpointManager, allow_manager
+from .data_files import write_data_files_whole
 from .log_files import guard_event_files
 from .overrides import watch_overrides
 
@@ -59,6 +60,7 @@ def install_when_imported() -> None:
     watch_rank_reads()
     watch_overrides()
     guard_event_files()
+    write_data_files_whole(PERMANENT)
     PERMANENT.when_imported("megatron.bridge.training.pretrain", _install_bridge)
     PERMANENT.when_imported("megatron.training", _install_megatron_lm)
 

@@ -47,13 +47,12 @@ from ..checkpoints.standbys.local_save import stateful_loader
 from ..checkpoints.writer_choice import MANAGER, REQUIRED, TESTED, WriterChoice, objection_to_default
 from ..protocols import BridgeGlobals, Config, SaveQueue, TrainContext
 from ..tested_versions import BRIDGES, BRIDGES_WITH_WRITER
-from .energon import correct_early_states
+from .energon import LOAD_LOADER, keep_loader_states
 from .router_buffers import RouterBuffers
 from .state import STATE_SEAMS, BridgeState
 
 TRAIN = "megatron.bridge.training.train"
 SETUP = "megatron.bridge.training.setup"
-LOAD_LOADER = "maybe_load_dataloader_state"
 IMPORTERS = ("megatron", "__main__")
 LOGGERS = ("wandb_utils", "mlflow_utils", "comet_utils")
 CHECKPOINT_INTERNALS = Internals(
@@ -290,8 +289,8 @@ class Bridge(Framework):
             patches.after(setup, "setup_optimizer", checkpoints.load.name_source)
             patches.wrap(setup, "checkpoint_exists", checkpoint_exists)
         if self.restores_loader:
+            keep_loader_states(patches, import_module(SETUP))
             patches.wrap(import_module(SETUP), LOAD_LOADER, partial(self._load_loader, checkpoints))
-            correct_early_states(patches)
         bridge = self._bridge
         patches.wrap(bridge, "init_checkpointing_context", init_checkpointing_context, also_in=IMPORTERS)
         patches.wrap(bridge, "load_checkpoint", partial(self._load, checkpoints), also_in=IMPORTERS)

@@ -54,6 +54,7 @@ from ..tested_versions import BRIDGES
 from ..training_fields import FIELDS, TrainingFields, use_jobs_paths
 from ..world_sizes import allowed_sizes
 from .checkpointing import CHECKPOINT_INTERNALS, Bridge, checkpoints_of
+from .energon import is_at_beginning
 from .warm_up import warm_up_stages
 
 TRAINING = "megatron.bridge.training"
@@ -86,8 +87,7 @@ BLOCKS = ("ft", "nvrx_straggler", "inprocess_restart", "rerun_state_machine", "t
 NVLS = "NCCL_NVLS_ENABLE"
 LOADER_REMEDY = (
     "make the loader skip the samples that context.state.train_state.consumed_train_samples counts in a callback's "
-    "on_data_init_start. Bridge calls a loader's restore_state only for checkpoints that were saved with its "
-    "save_state, so adding these methods does not help with an existing checkpoint"
+    "on_data_init_start"
 )
 
 _hidden = Patches()
@@ -201,7 +201,15 @@ def _run_resiliently(
             if checkpoints is not None:
                 bridge.connect(checkpoints, patches)
                 modules = import_module(LOADERS), _module("train")
-                follow_external_loader(patches, round, bridge, checkpoints.load, *modules, remedy=LOADER_REMEDY)
+                follow_external_loader(
+                    patches,
+                    round,
+                    bridge,
+                    checkpoints.load,
+                    *modules,
+                    remedy=LOADER_REMEDY,
+                    is_at_beginning=is_at_beginning,
+                )
             AfterStep(_module("train"), bridge, progress, checkpoints).connect(patches)
             log_features(blocks, round, checkpoints)
             finalize_config(config)
