@@ -162,6 +162,14 @@ class WarmUpProgress(msgspec.Struct, frozen=True, tag="warm_up_progress"):
     is_running: bool
 
 
+class CalculatedTimeouts(msgspec.Struct, frozen=True, tag="calculated_timeouts"):
+    """The timeouts that a rank's script has calculated for this round, in seconds, by section or setting name."""
+
+    round: int
+    rank: int
+    limits: dict[str, float]
+
+
 class WarmUpDeclined(msgspec.Struct, frozen=True, tag="warm_up_declined"):
     """The training cannot use `warm_up_stages`. `reason` is a clause that follows "because"."""
 

@@ -83,7 +83,7 @@ BESIDE = {
     **dict.fromkeys(("notify_on", "notify_interval"), 'notify_command = "./notify.sh"\n'),
     "heartbeat_interval": "heartbeat_timeout = 100\n",
     "barrier_timeout": "hard_timeout = 61\nheartbeat_timeout = 61\n",
-    **dict.fromkeys(("safety_factor", "ft_state_dir"), "calc_ft_timeouts = true\n"),
+    "ft_state_dir": "calc_ft_timeouts = true\n",
     "non_persistent_local_ckpt_dir": "non_persistent_save_interval = 3\n",
     "non_persistent_save_interval": LOCAL,
     "spiky_loss_factor": "check_for_spiky_loss = true\n",
