@@ -351,7 +351,10 @@ class Controller:
                 self._log.line(StopWaitsEvent(text))
             self._has_logged_grace_end = True
         else:
-            self._inbox.put(StopAsked(code_of_signal(number), f"{name} to the controller", at=time.monotonic()))
+            reason = f"{name} to the controller"
+            self._inbox.put(
+                StopAsked(code_of_signal(number), reason, at=time.monotonic(), drains=number == signal.SIGTERM)
+            )
 
     async def _watch_owner(self) -> None:
         """Wait for the death of the agent that started this controller, if any.

@@ -240,10 +240,9 @@ class Settings(msgspec.Struct, frozen=True):
     safety_factor: Annotated[
         int | float,
         Knob(
-            "Set each learned timeout to X times the usual duration.",
+            "Set each timeout that is learned, or that the script calculates, to X times the measured duration.",
             Settable.BY_SCRIPT,
             kind=KnobKind.FACTOR,
-            needs={"calc_ft_timeouts": LEARNING},
         ),
     ] = 5
     ft_state_dir: Annotated[
@@ -351,7 +350,7 @@ class Settings(msgspec.Struct, frozen=True):
         Literal["auto", "drain", "stop"],
         Knob(
             "When only some agents receive SIGTERM, drain their nodes or stop the job. auto drains under Kubernetes "
-            "and with --nnodes=MIN:MAX, but never under Slurm.",
+            "and with --nnodes=MIN:MAX, but under Slurm only if the Slurm job has fewer than MAX nodes.",
             Settable.BY_SCRIPT,
         ),
     ] = "auto"

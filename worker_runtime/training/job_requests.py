@@ -13,6 +13,7 @@ from ...protocol.config.rules import ConfigurationError, Violation
 from ...protocol.config.values import PathContext
 from ...protocol.control.script_requests import (
     MARKS,
+    CalculatedTimeouts,
     CommandLimits,
     FrameworkCheckpoint,
     FrameworkSave,
@@ -50,6 +51,7 @@ _Request = (
     | TeardownBegun
     | WarmUpProgress
     | WarmUpDeclined
+    | CalculatedTimeouts
     | InexactResumes
     | FirstVote
     | SkipOptions
@@ -287,6 +289,10 @@ def limit_commands(
     texts = {name: shortened(text, USER_TEXT_LIMIT) for name, text in refusals.items()}
     ranges = tuple((index(a), index(b)) for a, b in unloadable)
     _send_if_supervised(CommandLimits(_round(), texts, bool(saves_itself), bool(needs_numbers), ranges))
+
+
+def request_timeouts(timeouts: CalculatedTimeouts) -> None:
+    _send(timeouts)
 
 
 def _round() -> int:
