@@ -6,11 +6,14 @@ because the last step of an epoch may have fewer micro-batches.
 """
 
 import io
+import math
 from typing import Any
 
 import torch
 
 from ...protocol.formats import require_format
+from ...worker_runtime.training.data.dealing import length_of
+from ...worker_runtime.training.data.loader_parts import samplers_of
 from ...worker_runtime.training.data.resizing import log_once
 
 OPTIONAL_INTERNALS = ("_buffered_inputs", "_step")
@@ -60,7 +63,7 @@ def restore_generations(trainer: Any, saved: dict[str, Any] | None) -> None:
     if not has_known_buffer(trainer) or args.ignore_data_skip:  # the latter begins the epoch again
         return
     if saved is None:
-        _warn_if_buffering(args, step)
+        warn_if_buffering(args, step)
     elif changed := [name for name, each in _layout(args).items() if saved["layout"][name] != each]:
         if saved["batches"] or is_buffering(args, step):
             changes = ", ".join(f"{name} from {saved['layout'][name]} to {getattr(args, name)}" for name in changed)
@@ -75,18 +78,19 @@ def restore_generations(trainer: Any, saved: dict[str, Any] | None) -> None:
         trainer._step = saved["count"]
 
 
-def warn_of_own_resume(trainer: Any, *, is_whole: bool) -> None:
-    """Log how TRL's own resume differs from an undisturbed run. is_whole: no lack of generations has been logged."""
-    args = trainer.args
-    state = trainer.state
-    if is_whole:
-        _warn_if_buffering(args, state.global_step)
-    is_shuffled = getattr(trainer, "shuffle_dataset", False) and hasattr(trainer.train_dataset, "__len__")
-    if hasattr(args, "steps_per_generation") and is_shuffled and (state.epoch or 0) >= 1:
-        _warn("TRL's own resume shuffles the prompts as in the first epoch; shuffle_dataset=False avoids that")
+def skip_shuffles(trainer: Any, loader: Any) -> None:
+    """Draw the orders of the epochs before TRL's own resume, whose sampler would begin with that of the first one."""
+    batches = length_of(loader)
+    if not batches or not getattr(trainer, "shuffle_dataset", False):
+        return
+    epochs = trainer.state.global_step // math.ceil(batches / trainer.args.gradient_accumulation_steps)
+    for sampler in samplers_of(loader):
+        if isinstance(getattr(sampler, "generator", None), torch.Generator) and not hasattr(sampler, "set_epoch"):
+            for _ in range(epochs):
+                next(iter(sampler), None)
 
 
-def _warn_if_buffering(args: Any, step: int) -> None:
+def warn_if_buffering(args: Any, step: int) -> None:
     if is_buffering(args, step):
         _warn(f"the checkpoint of step {step} lacks the generations that the next step shares, so TRL generates again")
 

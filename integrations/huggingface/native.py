@@ -24,7 +24,9 @@ from ...protocol.patching.patches import Call, Patches, ignored
 from ...worker_runtime.training.boundary import files
 from ...worker_runtime.training.boundary.checkpoint_record import last_good_paths, newest
 from ...worker_runtime.training.boundary.training import FrameworkRound
-from .generations import is_buffering, warn_of_own_resume
+from ...worker_runtime.training.data.dealing import division_of
+from .generations import is_buffering, skip_shuffles, warn_if_buffering
+from .reference import restore_reference, save_reference
 from .siblings import linked_siblings
 
 OPTIONAL_INTERNALS = ("_maybe_log_save_evaluate", "_rotate_checkpoints", "_sorted_checkpoints")
@@ -42,6 +44,8 @@ class TrainerCheckpoints:
         self.is_alone = True
         """False if the adapter of the exact level reports the steps."""
         self._trial: Any = None
+        self._loaded: Path | None = None
+        """The checkpoint that the trainer loads itself."""
         self._ended_step: int | None = None
         """A step whose boundary has not been reached yet."""
         self._saved_step = -1
@@ -71,6 +75,7 @@ class TrainerCheckpoints:
         handler = trainer.callback_handler
         for event in ("on_evaluate", "on_log"):
             patches.wrap(handler, event, self._receive_metrics)
+        patches.before(handler, "on_train_begin", self._complete_load)
         patches.after(handler, "on_train_begin", self._begin)
         patches.before(handler, "on_step_begin", self._reach_boundary)
         patches.wrap(handler, "on_step_end", self._on_step_end)
@@ -98,12 +103,29 @@ class TrainerCheckpoints:
         if isinstance(requested, str | Path) and not args.save_only_model:
             with suppress(OSError, ValueError, KeyError):
                 step = _trainer_state(requested)["global_step"]
-        return self._training.native.choose(requested, step)
+        checkpoint = self._training.native.choose(requested, step)
+        if isinstance(checkpoint, str | Path):
+            self._loaded = Path(checkpoint)
+        if self._training.native.chosen is not None and getattr(args, "resume_only_model", False):
+            # With these options of ms-swift, a training begins from another one's weights. This one has begun.
+            self._training.patches.replace(args, "resume_only_model", value=False)
+            self._training.patches.replace(args, "ignore_data_skip", value=False)
+        return checkpoint
+
+    def _complete_load(self) -> None:
+        """Restore what TRL's trainers leave out of their resume."""
+        trainer = self._trainer
+        if self._loaded is None:
+            return
+        skip_shuffles(trainer, trainer.callback_handler.train_dataloader)
+        trains_on = self._training.native.chosen is not None and trainer.state.global_step < trainer.state.max_steps
+        restore_reference(trainer, self._loaded, is_required=trains_on)
 
     # ---- the loop ---------------------------------------------------------------------------------------------
 
     def _begin(self) -> None:
         trainer = self._trainer
+        self._training.native.data_layout = _data_layout(trainer)
         if self._has_begun:
             self._begin_again()
             return
@@ -118,8 +140,10 @@ class TrainerCheckpoints:
             self._is_finished = (stopped_early and native.is_over(chosen.paused_in)) or step >= trainer.state.max_steps
             self._saved_step = step
             self._restore_callbacks()
-        if not (self._training.resumes or self._is_finished):
-            warn_of_own_resume(trainer, is_whole=chosen is None or chosen.is_whole)
+            if not self._is_finished:
+                native.refuse_other_world()
+        if not (self._training.resumes or self._is_finished) and (chosen is None or chosen.is_whole):
+            warn_if_buffering(trainer.args, trainer.state.global_step)
         if self.is_alone:
             self._training.begin_steps(lambda: trainer.state.global_step, trainer.model)
 
@@ -368,12 +392,30 @@ class TrainerCheckpoints:
         if self._is_committed():
             has_ended = bool(self._trainer.control.should_training_stop)
             is_whole = has_ended or not self._is_buffering()
+            save_reference(self._trainer, self._path())
             training.native.commit(str(self._path()), step, is_whole=is_whole, has_ended=has_ended)
             self._saved_step = step
             training.framework_saved = is_whole
         while self._deletions:
             self._deletions.pop()()
         self._full_save.close()
+
+
+def _data_layout(trainer: Any) -> int | None:
+    """Return the global batch, if that alone decides which samples each step gets."""
+    args = trainer.args
+    loader = trainer.callback_handler.train_dataloader
+    strategy = getattr(args, "train_sampling_strategy", "random")
+    is_grouped = getattr(args, "group_by_length", False) or strategy not in ("random", "sequential")
+    division = division_of(loader)
+    if is_grouped:
+        return None
+    if division is not None and division.is_sharded == (args.world_size > 1):
+        return division.stride * args.gradient_accumulation_steps
+    if type(loader).__name__ == "DataLoaderDispatcher":
+        readers = 1 if loader.split_batches else args.world_size
+        return args.train_batch_size * readers * args.gradient_accumulation_steps
+    return None
 
 
 def _loading_to_cpu() -> Patches:

@@ -6,6 +6,9 @@ validation and its plateau schedulers. In the middle of an epoch, a step boundar
 
 Every counter of the loops is complete at such a boundary. So a resume turns off Lightning's restart logic, which
 guesses the interrupted hook from the counters and starts the epoch's data from the beginning.
+
+A resume from Lightning's own checkpoint takes the same path (`positions.py`). The script writes such a checkpoint in a
+hook, so the resume first does what Lightning does between that hook and the boundary.
 """
 
 import copy
@@ -13,7 +16,7 @@ import math
 import os
 import sys
 from collections.abc import Callable, Generator, Mapping
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager, nullcontext, suppress
 from functools import partial
 from importlib import import_module
 from importlib.util import find_spec
@@ -26,6 +29,7 @@ from ...checkpoint_io.restore.optimizer_casts import optimizer_dtypes_kept
 from ...protocol.patching.internals import UnsupportedVersion
 from ...protocol.patching.patches import Patches, ignored
 from ...worker_runtime.training.boundary import files
+from ...worker_runtime.training.boundary.checkpoint_record import Committed
 from ...worker_runtime.training.boundary.training import FrameworkRound, Main, SavedProgress, SavedValue, resilient_main
 from ...worker_runtime.training.boundary.updates import LongWork, StateParts, UnrecordableState
 from ...worker_runtime.training.data.dealing import length_of
@@ -44,9 +48,27 @@ from ...worker_runtime.training.state.random_state import (
 from ...worker_runtime.training.state.state import bucket_layouts
 from .changes import FitChanges, loaders_of
 from .devices import allow_spare_devices
-from .fallback import LightningSaves, fallback_reason, fit_with_callback, has_known_loops, has_known_state
+from .fallback import (
+    LightningSaves,
+    fallback_reason,
+    fit_with_callback,
+    has_known_loops,
+    has_known_state,
+    model_parallel_strategies,
+)
 from .long_work import FitForecast
 from .metrics import EpochSums
+from .positions import (
+    Place,
+    Progress,
+    has_batches_left,
+    has_loader_states,
+    is_in_epoch,
+    note_unknown_order,
+    place_of,
+    skip_batches,
+    take_progress,
+)
 from .restart_times import time_restart
 from .schedule import FitSchedule
 from .search import Searches, is_tuning
@@ -121,7 +143,7 @@ def attach_package(training: FrameworkRound, package: Any) -> None:
         patches.inside(loop, "run", phases.evaluating)
         patches.before(loop, step, phases.progress)
     patches.wrap(package.plugins.TorchCheckpointIO, "save_checkpoint", _save_file)
-    for strategy in (package.strategies.ModelParallelStrategy, package.strategies.FSDPStrategy):
+    for strategy in (*model_parallel_strategies(package), package.strategies.FSDPStrategy):
         patches.wrap(strategy, "save_checkpoint", _save_shards)
 
 
@@ -132,7 +154,7 @@ class _FitAdapter:
         self._training = training
         self._trainer = trainer
         self._searches = searches
-        self._is_sharded = isinstance(trainer.strategy, package.strategies.ModelParallelStrategy)
+        self._is_sharded = isinstance(trainer.strategy, model_parallel_strategies(package))
         self._loaders: list[FrameworkLoader[Any]] = []
         self._histories = WeakKeyDictionary[Any, LoaderHistories]()
         """By the `CombinedLoader` of the validation, which Lightning may replace."""
@@ -142,8 +164,14 @@ class _FitAdapter:
         """Whether the latest step boundary is in the middle of an epoch."""
         self._restored: dict[str, Any] | None = None
         """What remains to be restored when the loops begin."""
-        self._restored_changes: FrameworkChanges
-        """Set together with `_restored`."""
+        self._restored_changes: FrameworkChanges | None = None
+        """Set together with `_restored`, unless the checkpoint is Lightning's own."""
+        self._loaded_numbers: dict[str, Any] = {}
+        """The module's attributes that its `on_load_checkpoint` has set from Lightning's own checkpoint."""
+        self._epoch_random: RandomStates | None = None
+        """The generators before the running epoch's start hooks."""
+        self._last_progress: dict[int, Progress | None] = {}
+        """The progress at the training's last boundary, by its step, for the script's later checkpoints."""
         self._sums = EpochSums(trainer, training.log)
         self._has_ended = False
         self._loaders_created: tuple[int, RandomStates] | None = None
@@ -161,7 +189,7 @@ class _FitAdapter:
         """The modules that define an `on_save_checkpoint` which does nothing in perdure's checkpoints."""
         self._abandoned: set[str] = set()
         """Lightning's files from the steps that this round repeats."""
-        self._saves = LightningSaves(training, trainer, package, searches)
+        self._saves = LightningSaves(training, trainer, package, searches, self._own_progress)
         self._forecast = FitForecast(trainer)
         loop = trainer.fit_loop
         connector = trainer._checkpoint_connector
@@ -187,9 +215,6 @@ class _FitAdapter:
         if training.resumes:
             patches.wrap(trainer.strategy, "setup", self._keep_buffers)
             patches.wrap(trainer.strategy, "load_optimizer_state_dict", self._keep_dtypes)
-            patches.replace(trainer, "_run_sanity_check", ignored)  # as after Lightning's own resume
-            patches.before(trainer, "_run_stage", self._forget_restart)
-            patches.wrap(loop.epoch_loop._results, "update_metrics", self._sums.update)
 
     # ---- saving -----------------------------------------------------------------------------------------------
 
@@ -275,6 +300,31 @@ class _FitAdapter:
             **self._sums.state(in_epoch=self._in_epoch),
         }
 
+    def _own_progress(self) -> Progress | None:
+        """Return what this rank adds to one of Lightning's checkpoints, or None at a place that has no progress."""
+        trainer = self._trainer
+        if last := self._last_progress.get(trainer.global_step):
+            return last | {"has_ended": self._has_ended and not self._training.native.is_requested}
+        loop = trainer.fit_loop
+        loops = loop.state_dict()
+        epochs = loop.epoch_progress.current
+        batches = loop.epoch_loop.batch_progress.current
+        is_starting = self._restored is not None or not trainer.global_step or epochs.ready > epochs.started
+        if is_starting or batches.ready > batches.processed:
+            return None
+        place = place_of(loops, is_validating=trainer.validating)
+        self._in_epoch = is_in_epoch(loops)
+        for loader in self._loaders if place is Place.EPOCH_END else ():
+            loader.end_epoch()
+        own = {
+            "place": place.value,
+            "epochs": loops["epoch_progress"],
+            "world_size": self._training.round.world_size,
+            "epoch_random": self._epoch_random,
+            "random": get_random(),
+        }
+        return self._progress() | self._data_state() | own
+
     def _check_updates(self) -> None:
         """Leave the updates unmarked if they do not fit into one block, or if `assemble` would not match `state`."""
         trainer = self._trainer
@@ -350,21 +400,67 @@ class _FitAdapter:
     def _restore(self, original: Any, *args: Any, **kwargs: Any) -> None:
         original(*args, **kwargs)
         training = self._training
-        if self._trainer.state.fn != "fit" or not (training.saves or training.resumes):
+        if self._trainer.state.fn != "fit":
             return
-        changes = self._changes.begin(resumes=training.resumes, has_save_hooks=bool(self._save_hooks()))
         if not training.resumes:
+            if training.saves:
+                self._changes.begin(resumes=False, has_save_hooks=bool(self._save_hooks()))
+            self._restore_own(self._trainer._checkpoint_connector._loaded_checkpoint)
             return
+        changes = self._changes.begin(resumes=True, has_save_hooks=bool(self._save_hooks()))
         saved = {"tensors": SavedValue(), "trainer": SavedValue(), "progress": SavedProgress()}
         training.round.checkpointer.restore({**self._sharded_objects(), **saved, ENTRY: changes})
         self._trainer._checkpoint_connector._loaded_checkpoint = saved["trainer"].value | saved["tensors"].value
-        progress = saved["progress"].value
-        self._restored = progress | {"random": for_this_rank(progress["random"])}
         self._restored_changes = changes
+        self._continue_from(saved["progress"].value, saved["trainer"].value)
+
+    def _restore_own(self, checkpoint: dict[str, Any]) -> None:
+        """Take over the resume from one of Lightning's checkpoints, if it belongs to this training."""
+        training = self._training
+        trainer = self._trainer
+        if not checkpoint:
+            return
+        progress = take_progress(training, trainer, checkpoint)
+        chosen = training.native.chosen
+        if progress is not None and "loaders" in progress:
+            checkpoint["loops"]["fit_loop"]["epoch_progress"] = progress["epochs"]
+            progress["should_stop"] &= chosen is not None
+            if training.round.rank >= progress["world_size"]:  # a new rank keeps its own random numbers
+                progress["validation"] = None
+        elif chosen is not None:
+            loops = checkpoint["loops"]["fit_loop"]
+            if has_batches_left(loops):
+                training.native.refuse_other_world()
+            if has_loader_states(loops):
+                return
+            progress = _progress_of_counters(loops, chosen)
+        else:
+            return
+        # Some strategies load their checkpoint after `configure_optimizers`, which may have created the loaders.
+        has_later_loaders = progress["created"] is None or progress["created"][0] > 0
+        self._has_first_loaders = trainer.fit_loop._combined_loader is not None and has_later_loaders
+        self._patches.inside(trainer._checkpoint_connector, "restore_model", self._noting_loaded_numbers)
+        self._continue_from(progress, {"callbacks": checkpoint.get("callbacks")})
+
+    @contextmanager
+    def _noting_loaded_numbers(self) -> Generator[None]:
+        attributes = vars(self._trainer.lightning_module)
+        before = dict(attributes)
+        yield
+        changed = {name: value for name, value in attributes.items() if value is not before.get(name)}
+        self._loaded_numbers = {name: value for name, value in changed.items() if isinstance(value, int | float)}
+
+    def _continue_from(self, progress: Progress, checkpoint: dict[str, Any]) -> None:
+        """Turn off Lightning's restart logic, and prepare the loops for `progress`."""
+        trainer = self._trainer
+        self._patches.replace(trainer, "_run_sanity_check", ignored)  # as after Lightning's own resume
+        self._patches.before(trainer, "_run_stage", self._forget_restart)
+        self._patches.wrap(trainer.fit_loop.epoch_loop._results, "update_metrics", self._sums.update)
+        self._restored = progress | {"random": progress["random"] and for_this_rank(progress["random"])}
         self._loaders_created = progress["created"]
         self._created_with = progress.get("created_with", {})
         load = self._package.trainer.call._call_callbacks_load_state_dict
-        self._reload_callbacks = partial(load, self._trainer, saved["trainer"].value)
+        self._reload_callbacks = partial(load, trainer, checkpoint)
         for callback in self._trainer.callbacks:
             # Its first hook creates the scheduler again, which changes the learning rate.
             if isinstance(callback, self._package.callbacks.StochasticWeightAveraging):
@@ -385,7 +481,9 @@ class _FitAdapter:
             # `configure_optimizers` sizes its schedule by the training's first loaders.
             self._has_first_loaders = True
             return original()
-        with Patches() as patches, preserved_random(), self._restored_changes.with_numbers(self._created_with):
+        changes = self._restored_changes
+        numbers = nullcontext() if changes is None else changes.with_numbers(self._created_with)
+        with Patches() as patches, preserved_random(), numbers:
             patches.replace(self._trainer.fit_loop.epoch_progress.current, "completed", epoch)
             set_random(random)
             return original()
@@ -454,11 +552,12 @@ class _FitAdapter:
         if self._has_first_loaders:
             loop._combined_loader = None
         for each in (loop, loop.epoch_loop, loop.epoch_loop.val_loop):
-            each.on_iteration_done()
+            each._restarting = False
+            getattr(each, "on_iteration_done", ignored)()  # since version 2.5
 
     def _track_loaders(self, original: Any, fetcher: Any, combined: Any) -> None:
         """Give the training's fetcher wrapped loaders. The trainer and its own checkpoints keep the user's."""
-        if combined is self._trainer.fit_loop._combined_loader and (self._training.saves or self._training.resumes):
+        if combined is self._trainer.fit_loop._combined_loader:
             # Lightning loads one batch ahead if it does not know the length.
             lookahead = int(None in map(length_of, combined.flattened))
             self._loaders = [FrameworkLoader(each, lookahead=lookahead) for each in combined.flattened]
@@ -480,6 +579,8 @@ class _FitAdapter:
             loader.close()
 
     def _restore_position(self, saved: dict[str, Any]) -> None:
+        if saved["loaders"] is None:
+            return
         for loader, position in zip(self._loaders, saved["loaders"], strict=True):
             loader.load_state_dict(position)
         set_random(saved["random"])
@@ -487,24 +588,59 @@ class _FitAdapter:
     def _continue_epoch(self, saved: dict[str, Any], once: Patches, original: Any, fetcher: Any) -> None:
         """Replace the start of the epoch loop, in the first epoch after a restore."""
         once.close()
+        trainer = self._trainer
+        epoch_loop = trainer.fit_loop.epoch_loop
+        if saved["loaders"] is not None:
+            self._seek(saved, fetcher)
+        with Patches() as patches:
+            patches.replace(epoch_loop, "_restarting", value=True)  # keeps the iterator
+            original(fetcher)
+        if saved["loaders"] is None:
+            skip_batches(trainer, fetcher, self._training.phases.progress)
+            if not fetcher.done:
+                note_unknown_order(self._training, trainer, loaders_of(trainer.fit_loop))
+        if saved.get("place") == Place.BATCH_END:
+            epoch_loop.on_advance_end(fetcher)
+        elif saved.get("place") == Place.VALIDATION:
+            with Patches() as patches:
+                patches.replace(epoch_loop.val_loop, "run", ignored)
+                epoch_loop.on_advance_end(fetcher)
+
+    def _seek(self, saved: dict[str, Any], fetcher: Any) -> None:
+        """Give the fetcher an iterator that continues at the saved positions."""
         loop = self._trainer.fit_loop
         if self._batch is None or self._batch.accumulation == self._batch.saved.accumulation:
             self._trainer.accumulate_grad_batches = saved["accumulation"]  # a callback may have changed it
         self._restore_position(saved)
         counters = loop.epoch_loop.batch_progress.current
         # In a world of another size, the position differs. The loader that sets the epoch's length decides.
-        resume = self._training.round.resume
-        size = self._training.round.world_size
-        if len(self._loaders) == 1 or (resume is not None and resume.world_size != size):
+        if self._may_have_moved(saved):
             whole = [each for each in self._loaders if length_of(each) == loop.max_batches] or self._loaders
-            counters.increment_by(max(each.position for each in whole) - counters.completed)
+            position = max(each.position for each in whole)
+            counters.ready = counters.started = counters.processed = counters.completed = position
         iterables = fetcher.combined_loader._flattened
         iterables[:] = [each if each.running else () for each in self._loaders]
         iter(fetcher)
         fetcher.combined_loader._flattened = list(self._loaders)
-        with Patches() as patches:
-            patches.replace(loop.epoch_loop, "_restarting", value=True)  # keeps the iterator
-            original(fetcher)
+
+    def _may_have_moved(self, saved: dict[str, Any]) -> bool:
+        """Whether the loaders' position must replace Lightning's count of the epoch's batches."""
+        round = self._training.round
+        if self._restored_changes is not None:
+            return len(self._loaders) == 1 or (round.resume is not None and round.resume.world_size != round.world_size)
+        has_other_batch = self._batch is not None and self._batch.size != self._batch.saved.size
+        is_running = any(loader.running for loader in self._loaders)
+        return is_running and (has_other_batch or saved["world_size"] != round.world_size)
+
+    def _finish_hook(self, saved: dict[str, Any]) -> None:
+        """Complete the counters of a batch or an epoch in whose last hook Lightning's checkpoint was written."""
+        loop = self._trainer.fit_loop
+        if saved.get("place") == Place.BATCH_END:
+            loop.epoch_loop.batch_progress.increment_completed()
+        elif saved.get("place") == Place.EPOCH_END:
+            if saved["metrics"] and loop.epoch_loop._num_ready_batches_reached():
+                loop.epoch_loop.update_lr_schedulers("epoch", update_plateau_schedulers=True)
+            loop.epoch_progress.increment_completed()
 
     # ---- the loops --------------------------------------------------------------------------------------------
 
@@ -530,6 +666,7 @@ class _FitAdapter:
                 {n: each.to(device) for n, each in saved["metrics"].items()}
             )
             self._sums.restore(saved)
+            self._finish_hook(saved)
             # A stop that has taken effect ends only its own attempt. One that waits for `min_epochs` still applies.
             is_pending = not trainer.fit_loop._can_stop_early
             if saved["should_stop"] and (is_pending or training.native.is_over(saved.get("paused_in", 0))):
@@ -538,9 +675,10 @@ class _FitAdapter:
                 trainer.should_stop |= trainer.strategy.broadcast(
                     trainer.is_global_zero and has_flag(self._stop_flag())
                 )
-            self._restored_changes.follows_pause = saved["should_stop"] and not trainer.should_stop
+            if self._restored_changes is not None:
+                self._restored_changes.follows_pause = saved["should_stop"] and not trainer.should_stop
         original()
-        if saved is not None and not self._has_ended:
+        if saved is not None and not self._has_ended and not saved.get("has_ended"):
             self._repeat_end(saved)
         training.phases.end_training()
         training.finish()  # Lightning runs no hook after its own checkpoint of the last step
@@ -555,7 +693,8 @@ class _FitAdapter:
             loop.on_advance_end()
         else:
             self._changes.complete()
-            set_random(saved["random"])
+            if saved["random"] is not None:
+                set_random(saved["random"])
         loop.on_run_end()
 
     def _begin_epoch(self, original: Any) -> None:
@@ -568,28 +707,50 @@ class _FitAdapter:
         if saved is None:
             self._saves.before_boundary()
             self._training.end_step(self._trainer.global_step, self)  # now known not to be the last one
+            self._epoch_random = get_random()
             original()
             return
-        loop._last_train_dl_reload_epoch = saved["reloaded"]
+        if saved["reloaded"] is not None:
+            loop._last_train_dl_reload_epoch = saved["reloaded"]
+        if self._restored_changes is None and self._batch is not None:
+            self._batch.adjustable = False  # the strategy may have been configured with the script's accumulation
+            self._batch.resume(saved["global_batch"])
         self._restore_validation(saved["persistent"], saved.get("validation"))
         if not saved["in_epoch"]:
             self._changes.complete()
             self._restore_position(saved)
+            self._epoch_random = get_random()
             original()
             return
         # Run the epoch's start hooks again, because they often set what no checkpoint holds, as in the trainer.
         for counters in (loop.epoch_progress.total, loop.epoch_progress.current):
             counters.ready -= 1
             counters.started -= 1
-        with _kept_hyperparameters(self._trainer.optimizers):
+        with _kept_hyperparameters(self._trainer.optimizers), self._repeating_hooks(saved):
             original()
         self._searches.are_repeated = False
-        with self._restored_changes.loading():
+        with nullcontext() if self._restored_changes is None else self._restored_changes.loading():
             reload_callbacks()
         self._changes.complete()
         once = self._training.patches.enter_context(Patches())
         once.replace(loop.epoch_loop, "reset", ignored)
         once.wrap(loop.epoch_loop, "on_run_start", partial(self._continue_epoch, saved, once))
+
+    @contextmanager
+    def _repeating_hooks(self, saved: dict[str, Any]) -> Generator[None]:
+        """Give an epoch's start hooks their first random numbers, and keep what Lightning's checkpoint has restored."""
+        if self._restored_changes is not None:  # these undo all of the hooks' changes
+            yield
+            return
+        module = self._trainer.lightning_module
+        buffers = [(buffer, buffer.clone()) for buffer in module.buffers()]
+        self._epoch_random = saved["epoch_random"]
+        if self._epoch_random is not None:
+            set_random(self._epoch_random)
+        yield
+        for buffer, value in buffers:
+            buffer.detach().copy_(value)
+        vars(module).update(self._loaded_numbers)
 
     def _end_batch(self, original: Any, *args: Any) -> None:
         original(*args)
@@ -626,10 +787,23 @@ class _FitAdapter:
         if trainer.should_stop and trainer.is_global_zero and training.saves and trainer.global_step == training.step:
             # The stop has come after the step's boundary, as during an accumulation. No step is saved twice.
             set_flag(self._stop_flag())
+        if not training.saves and trainer.global_step not in self._last_progress:
+            self._last_progress = {trainer.global_step: self._own_progress()}
         training.end_last_step(trainer.global_step, self)
 
     def _stop_flag(self) -> str:
         return f"stopped {self._training.round.attempt_id} {self._trainer.global_step}"
+
+
+def _progress_of_counters(loops: Mapping[str, Any], chosen: Committed) -> Progress:
+    """Return the progress for one of Lightning's checkpoints that holds no more than the loops' counters."""
+    # Within an epoch, only perdure saves at a boundary.
+    place = place_of(loops, is_validating=False)
+    if place is Place.BOUNDARY and is_in_epoch(loops) and not chosen.is_extra:
+        place = Place.VALIDATION
+    unknown = dict.fromkeys(("loaders", "random", "epoch_random", "created", "reloaded", "global_batch"))
+    empty: dict[str, Any] = {"buckets": {}, "metrics": {}, "sums": {}, "persistent": [], "should_stop": False}
+    return unknown | empty | {"place": place, "in_epoch": is_in_epoch(loops), "has_ended": chosen.has_ended}
 
 
 @contextmanager

@@ -1,11 +1,14 @@
 """The fallback level for Lightning (`training/boundary/fallback.py`): which setups get it, and the saves that it uses.
 
-`fit_with_callback` needs only Lightning's public API, for versions whose loops the adapter cannot wrap.
+`fit_with_callback` needs only Lightning's callbacks and one method of its epoch loop, for versions whose loops the
+adapter cannot wrap.
 """
 
 import os
 import secrets
+from collections.abc import Callable
 from contextlib import ExitStack, suppress
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -17,11 +20,13 @@ from ...worker_runtime.training.boundary.checkpoint_record import last_good_path
 from ...worker_runtime.training.boundary.files import is_url
 from ...worker_runtime.training.boundary.training import FrameworkRound
 from ...worker_runtime.training.state.misfits import model_misfits, optimizer_misfits, refuse_misfits
+from ...worker_runtime.training.state.random_state import preserved_random
+from .positions import EpochReplay, Progress, gather_entry
 from .search import Searches
 
 OPTIONAL_INTERNALS = ("_checkpoint_io", "_ensure_setup")
 
-OLDEST = (2, 5)
+OLDEST = (2, 1)
 """Earlier versions have other loops."""
 
 
@@ -33,10 +38,16 @@ def has_known_loops(package: Any) -> bool:
     return _version(package) >= OLDEST and not LIGHTNING[package.__name__].missing()
 
 
+def model_parallel_strategies(package: Any) -> tuple[Any, ...]:
+    """Return `ModelParallelStrategy`, which exists since version 2.3."""
+    kind = getattr(package.strategies, "ModelParallelStrategy", None)
+    return () if kind is None else (kind,)
+
+
 def has_known_state(trainer: Any, package: Any) -> bool:
     """Whether the adapter can collect and restore what the trainer's strategy holds."""
     strategies = package.strategies
-    known = (strategies.SingleDeviceStrategy, strategies.DDPStrategy, strategies.ModelParallelStrategy)
+    known = (strategies.SingleDeviceStrategy, strategies.DDPStrategy, *model_parallel_strategies(package))
     return isinstance(trainer.strategy, known) and not isinstance(trainer.strategy, strategies.DeepSpeedStrategy)
 
 
@@ -58,9 +69,19 @@ def fallback_reason(trainer: Any, package: Any) -> str:
 class LightningSaves:
     """Lightning's own checkpoints in one call of `Trainer.fit`."""
 
-    def __init__(self, training: FrameworkRound, trainer: Any, package: Any, searches: Searches) -> None:
+    def __init__(
+        self,
+        training: FrameworkRound,
+        trainer: Any,
+        package: Any,
+        searches: Searches,
+        progress: Callable[[], Progress | None],
+    ) -> None:
+        """progress: returns what this rank adds to a checkpoint that is written now (`positions.py`)."""
         self._training = training
         self._trainer = trainer
+        self._package = package
+        self._progress = progress
         self._committed_step = -1
         self._outdated: list[Any] = []
         """The checkpoints that Lightning has asked to remove, and that still exist."""
@@ -80,14 +101,18 @@ class LightningSaves:
         trainer = self._trainer
         save = self._training.round.settings.save
         if save is None or is_url(save):
-            trainer.save_checkpoint(os.path.join(trainer.default_root_dir, "stopped.ckpt"))
+            path = os.path.join(trainer.default_root_dir, "stopped.ckpt")
         else:  # several resilient functions share the directory
             name = f"lightning-step={trainer.global_step}-{trainer.strategy.broadcast(secrets.token_hex(4))}.ckpt"
-            trainer.save_checkpoint(str(Path(save, name)))
+            path = str(Path(save, name))
+        with preserved_random():
+            trainer.save_checkpoint(path)
 
     def restore_stop(self) -> None:
         """Keep a training ended that has ended in this attempt. Lightning's checkpoints lack `should_stop`."""
         native = self._training.native
+        if self._trainer.global_step == self._trainer.max_steps:  # `should_stop` would add a validation
+            return
         if native.chosen is not None and native.chosen.has_ended and native.is_over(native.chosen.paused_in):
             self._trainer.should_stop = True
 
@@ -102,15 +127,30 @@ class LightningSaves:
         if training.saves or weights_only or not self._is_resumable(filepath):
             original(filepath, weights_only, *args, **more)
             return
-        with training.phases.saving():
+        with training.phases.saving(), Patches() as patches:
             path = trainer.strategy.broadcast(str(filepath))
             training.native.begin(path)
+            entry = gather_entry(training, self._progress())
+            patches.wrap(trainer._checkpoint_connector, "dump_checkpoint", partial(_dump_with, entry))
             original(filepath, weights_only, *args, **more)
             plugin = getattr(trainer.strategy, "_checkpoint_io", None)
             if hasattr(plugin, "_ensure_setup"):  # AsyncCheckpointIO, which then starts a new thread
                 plugin.teardown()  # pyright: ignore[reportOptionalMemberAccess]
             training.native.commit(path, trainer.global_step)
-        self._committed_step = trainer.global_step
+        if not self._precedes_hook_of_module():
+            self._committed_step = trainer.global_step
+
+    def _precedes_hook_of_module(self) -> bool:
+        """Whether the module may still change in this step, as when it updates a moving average after the callbacks."""
+        trainer = self._trainer
+        batches = trainer.fit_loop.epoch_loop.batch_progress.current
+        if trainer.validating:
+            hook = "on_validation_end"
+        elif batches.processed > batches.completed:
+            hook = "on_train_batch_end"
+        else:
+            return False
+        return getattr(trainer.lightning_module.__class__, hook) is not getattr(self._package.LightningModule, hook)
 
     def _remove(self, original: Any, filepath: Any) -> None:
         """Put off the removal of the last good checkpoint while the loss is not finite."""
@@ -171,18 +211,30 @@ class LightningSaves:
         original(callback, state)
 
 
+def _dump_with(entry: dict[str, Any], original: Any, *args: Any, **kwargs: Any) -> dict[str, Any]:
+    checkpoint = original(*args, **kwargs)
+    checkpoint.update(entry)
+    return checkpoint
+
+
 def fit_with_callback(
     training: FrameworkRound, package: Any, searches: Searches, original: Any, trainer: Any, *args: Any, **kwargs: Any
 ) -> Any:
     """Connect a call of `Trainer.fit` to the round, in a version of Lightning with unknown loops."""
     reason = inexact_version("lightning", package.__version__)
     training.begin_training(trainer.default_root_dir, fallback=reason)
-    saves = LightningSaves(training, trainer, package, searches)
+    replay = EpochReplay(training, trainer)
+    saves = LightningSaves(training, trainer, package, searches, replay.progress)
     with suppress(AttributeError, UnsupportedVersion):
         searches.follow(trainer)
+    searches.outside().wrap(trainer.fit_loop.epoch_loop, "on_run_start", replay.start_epoch)
     evaluation = ExitStack()
 
     class Boundaries(package.Callback):
+        def on_load_checkpoint(self, _: Any, __: Any, checkpoint: dict[str, Any]) -> None:
+            if searches.running is None:
+                replay.load(checkpoint)
+
         def on_train_start(self, *_: Any) -> None:
             searches.are_repeated = False
             training.begin_steps(lambda: trainer.global_step, trainer.lightning_module)

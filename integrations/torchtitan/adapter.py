@@ -182,6 +182,7 @@ class _TitanAdapter:
         if reason and training.has_directory and not self._own.can_save:
             training.refuse(f"restarts need torchtitan's own checkpoints, because {reason}: enable its checkpointer")
         training.begin_training(self._own.directory, fallback=reason, can_restore=can_restore)
+        training.native.data_layout = getattr(getattr(trainer, "dataloader", None), "dp_world_size", None)
         patches = training.patches
         if manager is None:
             patches.wrap(engine, "load_checkpoint", self._load_without_manager)

@@ -45,6 +45,9 @@ class TitanCheckpoints:
         if not self._is_local:
             return original(step=step)
         path = self._choose(step)
+        chosen = self._training.native.chosen
+        if chosen is not None and chosen.step < self._last_step:
+            self._training.native.refuse_other_world()
         with Patches() as patches:
             if path is None:
                 # Version 0.2 ignores initial_load_path once the folder exists, even with only an unfinished checkpoint.

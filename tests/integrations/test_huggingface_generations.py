@@ -12,18 +12,18 @@ from perdure.integrations.huggingface.generations import (
     generations_of,
     is_buffering,
     restore_generations,
-    warn_of_own_resume,
+    skip_shuffles,
 )
 
 BATCHES = [{"ids": torch.full((2,), number), "num_images": [number]} for number in range(3)]
 
 
-def trainer(step, count=0, batches=None, epoch=0.5, **changes):
+def trainer(step, count=0, batches=None, **changes):
     """A generation serves 6 micro-batches, and a step has 4."""
     args = {"steps_per_generation": 3, "num_iterations": 2, "gradient_accumulation_steps": 4, "world_size": 2}
     args |= {"ignore_data_skip": False, "device": torch.device("cpu:0"), **changes}
-    state = SimpleNamespace(global_step=step, epoch=epoch)
-    data = {"shuffle_dataset": True, "train_dataset": []}
+    state = SimpleNamespace(global_step=step)
+    data = {"shuffle_dataset": True}
     return SimpleNamespace(args=SimpleNamespace(**args), state=state, _step=count, _buffered_inputs=batches, **data)
 
 
@@ -66,12 +66,25 @@ def test_a_checkpoint_without_generations_or_of_a_later_format(logged):
         restore_generations(trainer(2), {"format": 2})
 
 
-@pytest.mark.parametrize(
-    ("step", "epoch", "text"), [(0, None, ""), (3, 0.6, ""), (2, 0.4, "lacks"), (6, 1, "shuffles")]
-)
-def test_an_inexact_resume_of_trl_is_logged(logged, step, epoch, text):
-    warn_of_own_resume(trainer(step, epoch=epoch), is_whole=True)
-    assert [text in line for line in logged] == [True] * bool(text)
+class Shuffling(list):
+    """Like TRL's sampler, this draws each epoch's order from one generator."""
+
+    def __init__(self):
+        super().__init__(range(10))
+        self.generator = torch.Generator().manual_seed(0)
+
+    def __iter__(self):
+        yield from torch.randperm(len(self), generator=self.generator).tolist()
+
+
+@pytest.mark.parametrize(("step", "epoch"), [(2, 0), (3, 1), (7, 2)])
+def test_trls_own_resume_gets_the_order_of_its_epoch(step, epoch):
+    """An epoch has 3 steps."""
+    undisturbed = Shuffling()
+    orders = [list(iter(undisturbed)) for _ in range(3)]
+    loader = torch.utils.data.DataLoader(range(10), sampler=Shuffling())
+    skip_shuffles(trainer(step), loader)
+    assert [batch.item() for batch in loader] == orders[epoch]
 
 
 def test_format_1_is_restored():

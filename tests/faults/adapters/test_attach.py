@@ -166,10 +166,9 @@ def test_a_script_that_trains_twice_survives_a_fault_in_its_second_training(laun
     ("option", "reason"),
     [
         ("own_strategy", "Remembering defines load_checkpoint"),
-        in_release("old", "Lightning 2.1.0"),
+        in_release("old", "Lightning 2.0.0"),
     ],
 )
-@pytest.mark.not_exact
 def test_lightning_falls_back_to_its_own_checkpoints_which_the_next_job_finds(launch, tmp_path, option, reason):
     run = Script(launch, tmp_path, "lightning", 2, {option: True, "resumes": False})
     job = run.run_job({"step 5": "raise 1", "step 8": "preempt 1"}, ExitCode.TERMINATED)

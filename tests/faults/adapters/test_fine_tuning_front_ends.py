@@ -41,6 +41,9 @@ def swift(inputs):
     config = {**TRAINER, "model": f"{inputs}/model", "model_type": "llama", "dataset": f"{inputs}/texts/train.jsonl"}
     config |= {"template": "default", "torch_dtype": "float32", "ddp_backend": "gloo", "dataloader_num_workers": 0}
     config |= {"check_model": False, "use_hf": True}
+    # The training begins from the weights of a checkpoint. A restart must not drop the optimizer's state again.
+    config |= {"resume_from_checkpoint": f"{inputs}/model", "resume_only_model": True, "ignore_data_skip": True}
+    config |= {"tuner_type": "full"}
     return "env NPROC_PER_NODE=2 swift sft {}", config
 
 

@@ -4,12 +4,14 @@ The reference is the same script without perdure. With these models, the trainer
 """
 
 import json
+import shutil
 import sys
 
 import pytest
 
 from perdure.protocol.exit_codes import ExitCode
 
+from ...mentions import Mentions
 from ...suites import in_release
 from ...warm import WITH_TORCH, WarmPopen
 from ..decorated_trainers import PRELOADED
@@ -74,6 +76,20 @@ def test_grpo_at_the_fallback_level_saves_and_stops_only_between_generations(scr
     assert_level(job, "fallback", "use_adaptive_entropy")
     assert first == [1, 7, 10]
     assert [line["step"] for line in job.log("checkpoint")] == [5, 6, 9, 12, 15]
+
+
+@uses_trl
+def test_grpo_keeps_its_reference_model_and_the_order_of_its_prompts(script):
+    """An epoch has 3 steps, so each resume is in a later one. The last is that of a checkpoint of 0.10.0."""
+    run = script("trl")
+    args = {"sync_ref_model": True, "ref_model_sync_steps": 3, "beta": 0.5}
+    run.configure(model=str(run.folder / "model"), prompts=6, args=args)
+    job, first = run.survives()
+    assert_level(job, "fallback", "sync_ref_model")
+    assert first == [1, 5, 9]
+    shutil.rmtree(run.work / "out/checkpoint-14/perdure_reference")
+    run.configure(model=str(run.folder / "model"), prompts=6, args=args | {"max_steps": 16})
+    assert run.run_job({}, ExitCode.STATE_MISMATCH).reason() == Mentions("checkpoint-14", "sync_ref_model")
 
 
 @uses_trl

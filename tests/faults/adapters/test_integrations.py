@@ -249,14 +249,13 @@ def test_another_world_with_another_global_batch_trains_on_all_samples(script, o
 
 
 @release
-@pytest.mark.not_exact
 def test_a_state_that_one_rank_cannot_save_falls_back_to_the_frameworks_checkpoints(script):
-    """Lightning's own resume starts the epoch's batches over."""
     run = script("lightning", sparse=True, resumes=False)
     job = run.run_job({"step 13": "raise 1"})
     assert "restarts use the checkpoints of Lightning" in job.output()
     assert (run.last_step(), run.first_steps()) == (20, [1, 13])
     assert not list((run.folder / "saved").glob("iter_*"))
+    assert run.digests() == run.run_alone()
 
 
 @pytest.mark.cuda

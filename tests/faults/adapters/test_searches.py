@@ -37,13 +37,12 @@ def test_lightnings_searches_are_neither_saved_nor_repeated(searching):
 
 
 @pytest.mark.release
-@pytest.mark.not_exact  # Lightning's own checkpoint lacks the loader's position
 def test_lightnings_own_checkpoints_hold_the_results_of_the_searches(searching):
     run = searching(fallback=True)
     job = run.run_job({"step 11": "raise 0"}, framework="lightning")
     assert "fallback level" in job.output()
     assert run.first_steps() == [1, 10]
-    assert run.digests()[0].split()[2:6] == run.run_alone()[0].split()[2:6]
+    assert run.digests() == run.run_alone()
 
 
 @pytest.mark.release

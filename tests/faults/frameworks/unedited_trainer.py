@@ -83,7 +83,7 @@ def grpo_trainer():
 
     args = trl.GRPOConfig("out", use_cpu=True, bf16=False, num_generations=2, max_completion_length=5, **ARGS)
     prompts = datasets.Dataset.from_dict({"prompt": [f"<{number}> <3>" for number in range(4, 32)]})
-    return trl.GRPOTrainer(OPTIONS["model"], ones, args, prompts)
+    return trl.GRPOTrainer(OPTIONS["model"], ones, args, prompts.select(range(OPTIONS.get("prompts", len(prompts)))))
 
 
 def plain_trainer(directory="out"):

@@ -14,7 +14,7 @@ import perdure
 
 pl = importlib.import_module(OPTIONS.get("package", "lightning.pytorch"))
 if OPTIONS.get("old"):
-    pl.__version__ = "2.1.0"
+    pl.__version__ = "2.0.0"
 
 
 class Augmented(Dataset):
@@ -125,6 +125,8 @@ def main():
     callbacks = [pl.callbacks.ModelCheckpoint("out", "{step:02}", every_n_train_steps=SAVE_EVERY, save_top_k=-1)]
     if OPTIONS.get("last"):
         callbacks = [pl.callbacks.ModelCheckpoint("last", every_n_train_steps=6, save_last=True)]
+    if "saves" in OPTIONS:
+        callbacks = [pl.callbacks.ModelCheckpoint("out", **OPTIONS["saves"])]
     if OPTIONS.get("sparse"):
         callbacks.append(Sparse())
     if OPTIONS.get("limit"):

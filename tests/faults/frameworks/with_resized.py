@@ -32,11 +32,16 @@ def huggingface():
             record(trainer.state.global_step + 1, trainer.optimizer, ids)
             return {"loss": torch.dropout(super().forward(ids), 0.1, True).square().mean()}
 
+    class OwnSaves(transformers.Trainer):
+        def _save_checkpoint(self, *args, **kwargs):
+            super()._save_checkpoint(*args, **kwargs)
+
     enter_directory()
     options = {"per_device_train_batch_size": 2, "gradient_accumulation_steps": 2, "num_train_epochs": 2}
     options |= {"use_cpu": True, "save_strategy": "no", "disable_tqdm": True, "learning_rate": 1.0}
     args = transformers.TrainingArguments("out", **options | OPTIONS.get("args", {}))
-    trainer = transformers.Trainer(Network(96, 2), args, train_dataset=Stream() if OPTIONS.get("stream") else ROWS)
+    kind = OwnSaves if OPTIONS.get("fallback") else transformers.Trainer
+    trainer = kind(Network(96, 2), args, train_dataset=Stream() if OPTIONS.get("stream") else ROWS)
     if OPTIONS.get("scheduler"):
         trainer.lr_scheduler = transformers.get_linear_schedule_with_warmup(trainer.create_optimizer(), 0, 48)
     trainer.train()
@@ -59,9 +64,14 @@ def lightning():
             scheduler = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: 1 - step / steps)
             return [optimizer], [{"scheduler": scheduler, "interval": "step"}]
 
+    class OwnSaves(pl.Trainer):
+        def save_checkpoint(self, *args, **kwargs):
+            super().save_checkpoint(*args, **kwargs)
+
     enter_directory()
+    kind = OwnSaves if OPTIONS.get("fallback") else pl.Trainer
     size = int(os.environ["WORLD_SIZE"])
-    trainer = pl.Trainer(accelerator="cpu", devices=size, max_epochs=2, accumulate_grad_batches=2, barebones=True)
+    trainer = kind(accelerator="cpu", devices=size, max_epochs=2, accumulate_grad_batches=2, barebones=True)
     trainer.fit(Network(), DataLoader(ROWS, 2, shuffle=True))
 
 

@@ -36,7 +36,7 @@ class Committed(NamedTuple):
     is_whole: the trainer had no state at that step that its checkpoints lack, such as unused generations.
     has_ended: the training has ended at that step.
     rollback: the settings `ckpt_step` and `rollback_id` of the job that wrote it.
-    paused_in: see `NativeCheckpoints.paused_in`.
+    paused_in, data_layout: see `NativeCheckpoints`.
     """
 
     path: str
@@ -47,6 +47,7 @@ class Committed(NamedTuple):
     has_ended: bool = False
     rollback: str = ""
     paused_in: int | None = None
+    data_layout: int | None = None
 
 
 class Load(NamedTuple):

@@ -6,6 +6,7 @@ Rules:
    counts only for the job that wrote it.
 2. Rank 0 chooses for all ranks. Before the first step, the ranks verify that they have loaded that step.
 3. A checkpoint of perdure wins over the record, unless the framework has committed a later step of the same branch.
+4. A framework counts its batches per rank, so another world size is refused unless the adapter knows it to be safe.
 
 An adapter calls `choose` before the framework loads, and `begin` and `commit` around each of the framework's saves.
 Before a save that it may not commit, as at the exact level, it calls `begin_uncommitted`.
@@ -26,6 +27,7 @@ from ...resume_check.check import current_check
 from ...resume_check.divergence_file import DivergenceFile
 from ...resume_check.postponed_deletions import choose_witness
 from ...resume_check.records import native_id
+from ..data.resizing import refuse_unless_allowed
 from ..job_requests import report_checkpoint
 from ..runtime_notes import report_added_checkpoint
 from . import files
@@ -50,6 +52,8 @@ class NativeCheckpoints:
             them. None keeps all.
         paused_in: This attempt's ID if an early end may be only a pause, as at a time limit. Later attempts continue.
         is_requested: Whether perdure, and not the script, has asked for the checkpoint that is being written.
+        data_layout: A number that decides which samples each of the framework's steps gets, such as the global batch.
+            None if the world size itself decides that.
     """
 
     def __init__(self, round: Round, call: int) -> None:
@@ -59,6 +63,7 @@ class NativeCheckpoints:
         self.kept: int | None = None
         self.paused_in: int | None = round.attempt_id
         self.is_requested = False
+        self.data_layout: int | None = None
         self._round = round
         self._call = call
         self._rollback = f"{round.settings.ckpt_step} {round.settings.rollback_id}"
@@ -151,9 +156,22 @@ class NativeCheckpoints:
         if not chosen.is_whole:
             text = f"the resume is not exact: the checkpoint of step {chosen.step} lacks the trainer's buffered batches"
             self._round.log(text, "warning")
-        if chosen.world_size != self._round.world_size:
-            sizes = f"{chosen.world_size} ranks have saved it, and {self._round.world_size} load it"
-            self._round.log(f"the framework's resume may repeat or skip samples, because {sizes}", "warning")
+
+    def refuse_other_world(self) -> None:
+        """Call this before training if the framework itself finds its place in the data.
+
+        Raises:
+            WorldSizeMismatch: If the chosen checkpoint has another world size and another `data_layout`, and
+                `inexact_data` does not allow that.
+        """
+        chosen = self.chosen
+        if chosen is None or chosen.world_size == self._round.world_size:
+            return
+        if self.data_layout is not None and self.data_layout == chosen.data_layout:
+            return
+        problem = f"the framework's own checkpoint of step {chosen.step} counts the batches of each rank"
+        outcome = "Each rank continues after that number of batches"
+        refuse_unless_allowed(problem, "use the saved world size", outcome, chosen.world_size)
 
     def is_over(self, paused_in: int | None) -> bool:
         """Return whether a training that a callback has stopped stays so, given its checkpoint's `paused_in`."""
@@ -263,6 +281,7 @@ class NativeCheckpoints:
                 has_ended=has_ended,
                 rollback=self._rollback,
                 paused_in=self.paused_in,
+                data_layout=self.data_layout,
             )
             self.bad_step = DivergenceFile(record.path.parent, self._call).update(losses)
             self._commit_to(record, checkpoint, began, nbytes, awaits_loss=witness is not None)
