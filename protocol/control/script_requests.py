@@ -114,6 +114,10 @@ class FrameworkCheckpoint(msgspec.Struct, frozen=True, tag="framework_checkpoint
     """The free space beside a checkpoint that perdure has requested and that nothing will delete."""
     is_unfinished: bool = False
     """The framework has begun this checkpoint in the job, and will never commit that attempt."""
+    lacks_state: bool = False
+    """The training could not continue exactly from this checkpoint, so it replaces none that is whole."""
+    is_last: bool = False
+    """With `lacks_state`: no step is left to train, so the checkpoint stores the job's work all the same."""
 
 
 class FrameworkSave(msgspec.Struct, frozen=True, tag="framework_save"):

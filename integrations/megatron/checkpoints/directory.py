@@ -58,6 +58,11 @@ def non_persistent_root(config: CheckpointOptions) -> str:
     return config.non_persistent_global_ckpt_dir or os.path.join(str(config.save), "non_persistent")
 
 
+def whole_root(config: CheckpointOptions) -> str:
+    """Return the directory for the whole state, which the checkpoints in `save` may lack (`whole_checkpoint.py`)."""
+    return os.path.join(str(config.save), "perdure_resume")
+
+
 def save_roots(config: CheckpointOptions) -> list[str]:
     """Return the directories or URLs to which Megatron saves with these checkpoint options."""
     if not config.save:
@@ -65,6 +70,8 @@ def save_roots(config: CheckpointOptions) -> list[str]:
     roots = [str(config.save)]
     if config.non_persistent_ckpt_type == "global":
         roots.append(str(non_persistent_root(config)))
+    if not is_url(config.save):
+        roots.append(whole_root(config))
     return roots
 
 

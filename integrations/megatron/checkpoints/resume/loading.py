@@ -236,6 +236,9 @@ class CheckpointLoad:
         for name, value in self._framework.full_load.items():
             if name in self._users:
                 setattr(checkpoint, name, value)
+        # Megatron reads only what it would save, so it must expect the whole state.
+        checkpoint.save_optim = True
+        checkpoint.save_rng = True
         if chosen.origin is not None:
             for part in chosen.origin.lacks:  # only if no step is left to train
                 setattr(checkpoint, f"load_{part}", False)
@@ -357,8 +360,6 @@ class CheckpointLoad:
         checkpoint.non_persistent_ckpt_type = "local"
         if saved is None:
             return
-        checkpoint.save_optim = True
-        checkpoint.save_rng = True
         assert self._local is not None
         if saved.is_packed:
             checkpoint.dist_ckpt_optim_fully_reshardable = False
