@@ -17,6 +17,8 @@ Arguments = tuple[tuple[str, str], ...]
 POSITIONAL = "the script or a positional argument"
 MAX_NAMES = 256
 """Further options count as values, which bounds the size of the description."""
+_NUMBERED = "positional argument "
+"""With a number, the name of one of the script's positional arguments. `POSITIONAL` has their values too."""
 
 _OPTION = re.compile(r"--[A-Za-z][\w.-]{0,63}(?==|\Z)|-[A-Za-z]\Z", re.ASCII)
 """A longer word with one dash has no name, because it may contain its value, as `-pSECRET` does."""
@@ -43,6 +45,10 @@ def arguments_of(command: Sequence[str]) -> Arguments:
         else:
             owner = POSITIONAL
             values.setdefault(match[0], []).append(word.partition("=")[2])
+    after_script = values.get(POSITIONAL, [])[1:]
+    for number, word in enumerate(after_script[: max(MAX_NAMES - len(values), 0)], 1):
+        if not word.startswith("{"):  # in a JSON object, a changed option cannot be told from an added one
+            values[f"{_NUMBERED}{number}"] = [word]
     return tuple((name, _digest(values[name])[:4]) for name in sorted(values))
 
 
@@ -59,12 +65,26 @@ def _script_words(command: Sequence[str]) -> Sequence[str]:
 
 def digest_of(arguments: Arguments) -> str:
     """Return a short text that is equal for equal arguments."""
-    return _digest(arguments)[:16]
+    return _digest(_without_numbered(arguments))[:16]
 
 
 def changed_names(before: Arguments, after: Arguments) -> list[str]:
     """Return the names of the options that were added, removed or given other values."""
-    return sorted({name for name, _ in set(before) ^ set(after)})
+    return sorted({name for name, _ in set(_without_numbered(before)) ^ set(_without_numbered(after))})
+
+
+def with_other_values(before: Arguments, after: Arguments) -> list[str]:
+    """Return the names of the arguments that both launches have, with different values.
+
+    The script's own path does not count, because a copy of the code or an evaluation script has another.
+    """
+    earlier = dict(before)
+    return [name for name, value in after if name != POSITIONAL and earlier.get(name, value) != value]
+
+
+def _without_numbered(arguments: Arguments) -> Arguments:
+    """Leave out the entries that only repeat a part of `POSITIONAL`, and that stored descriptions may lack."""
+    return tuple(entry for entry in arguments if not entry[0].startswith(_NUMBERED))
 
 
 def _digest(value: object) -> str:

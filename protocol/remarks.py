@@ -15,7 +15,6 @@ class Topic(StrEnum):
     REJECTED_RESULTS = "rejected_results"
     DROPPED_STATE = "dropped_state"
     EDITED_CODE = "edited_code"
-    EARLIER_MODEL = "earlier_model"
     SWITCHED_OFF = "switched_off"
     ONLY_LOCAL = "only_local"
     FAILING_GPU = "failing_gpu"

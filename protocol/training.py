@@ -230,6 +230,7 @@ class TrainingScan(msgspec.Struct, frozen=True, omit_defaults=True):
         saved_here, saved_elsewhere: Attempt IDs of an earlier release whose run directories name this home, and
             another.
         has_framework_checkpoint: The home lists a framework's own checkpoint, which the ranks will load.
+        framework_steps: The steps of the checkpoints that they will load.
         included_step: The step whose checkpoints the inventory lists however old they are.
         is_recreated: The home has checkpoints and the path that its record names, but another inode than it had.
         leftovers: Those of this user on the node, possibly including this training's own.
@@ -248,6 +249,7 @@ class TrainingScan(msgspec.Struct, frozen=True, omit_defaults=True):
     saved_here: tuple[int, ...] = ()
     saved_elsewhere: tuple[int, ...] = ()
     has_framework_checkpoint: bool = False
+    framework_steps: tuple[int, ...] = ()
     included_step: int | None = None
     is_recreated: bool = False
     leftovers: tuple[Leftover, ...] = ()

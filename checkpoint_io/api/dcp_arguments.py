@@ -13,7 +13,8 @@ from torch.distributed import distributed_c10d
 from torch.distributed.checkpoint.default_planner import DefaultLoadPlanner, DefaultSavePlanner
 from torch.distributed.checkpoint.filesystem import FileSystemReader, FileSystemWriter
 
-from ..storage.location import Location, location_of, shortened_location
+from ..format.names import DCP_METADATA, MANIFEST
+from ..storage.location import Location, absolute_location, location_of, shortened_location
 
 _store_of: Any = vars(distributed_c10d)["_get_process_group_store"]
 
@@ -64,13 +65,15 @@ def group_of(process_group: Any, *, no_dist: bool) -> Group:
 def directory_to_save(checkpoint_id: CheckpointId, storage_writer: Any) -> tuple[Location, bool]:
     """Return the directory to save to, and whether a checkpoint there may be replaced. Raises ValueError, TypeError."""
     if storage_writer is None:
-        return _directory(checkpoint_id, None, "storage_writer=FileSystemWriter(path)"), True
+        given = _given_path(checkpoint_id, None, "storage_writer=FileSystemWriter(path)")
+        return location_of(absolute_location(given)), True
     if type(storage_writer) is not FileSystemWriter:
         raise TypeError(
             f"storage_writer={type(storage_writer).__name__}: perdure writes the files itself; pass "
             "checkpoint_id=PATH, or torch's FileSystemWriter, of which only path and overwrite are used"
         )
-    return _directory(checkpoint_id, storage_writer, ""), bool(getattr(storage_writer, "overwrite", True))
+    given = _given_path(checkpoint_id, storage_writer, "")
+    return location_of(absolute_location(given)), bool(getattr(storage_writer, "overwrite", True))
 
 
 def directory_to_load(checkpoint_id: CheckpointId, storage_reader: Any) -> Location:
@@ -80,10 +83,15 @@ def directory_to_load(checkpoint_id: CheckpointId, storage_reader: Any) -> Locat
             f"storage_reader={type(storage_reader).__name__}: perdure reads the files itself; pass "
             "checkpoint_id=PATH, or torch's FileSystemReader, of which only the path is used"
         )
-    return _directory(checkpoint_id, storage_reader, "storage_reader=FileSystemReader(path)")
+    given = _given_path(checkpoint_id, storage_reader, "storage_reader=FileSystemReader(path)")
+    directory = location_of(absolute_location(given))
+    former = location_of(shortened_location(given))
+    if former != directory and (former / MANIFEST).exists() and not (directory / DCP_METADATA).exists():
+        return former
+    return directory
 
 
-def _directory(checkpoint_id: CheckpointId, storage: Any, else_: str) -> Location:
+def _given_path(checkpoint_id: CheckpointId, storage: Any, else_: str) -> str:
     if checkpoint_id is None and storage is None:
         raise ValueError(f"no checkpoint directory was given: pass checkpoint_id=PATH, or {else_}")
     # As in torch, checkpoint_id overrides the path of the storage.
@@ -91,7 +99,7 @@ def _directory(checkpoint_id: CheckpointId, storage: Any, else_: str) -> Locatio
         found = location_of(storage.path, f"the path of {type(storage).__name__}")
     else:
         found = location_of(checkpoint_id, "checkpoint_id")
-    return location_of(shortened_location(str(found.absolute())))
+    return str(found.absolute())
 
 
 def check_save_planner(planner: Any) -> None:

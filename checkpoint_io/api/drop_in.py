@@ -26,7 +26,6 @@ from ...protocol.checkpoints import CommitOrder, SaveId
 from ...protocol.host.notes import described
 from ...protocol.rehearsal import active_redirect
 from ..drop_in_reports import await_drop_ins, awaiting, note_progress, report, track
-from ..format.names import DCP_METADATA, MANIFEST
 from ..format.sidecar import Manifest
 from ..saving.saver import Saver
 from ..settings import CheckpointSettings
@@ -154,7 +153,7 @@ def async_save(
 
     Replaces `torch.distributed.checkpoint.async_save`. All ranks of the group must call it. The state may be changed as
     soon as the call returns. If two checkpoints are still being written, the call waits for one of them. An existing
-    checkpoint in the directory is replaced only when the new one is complete.
+    checkpoint in the directory is replaced only when the new one is complete. All other files there stay.
 
     Args:
         state_dict: Tensors, DTensors, Python values and objects with `state_dict` and `load_state_dict`, nested in
@@ -174,7 +173,7 @@ def async_save(
             if any rank could not write its shard.
 
     Raises:
-        FileExistsError: The path holds something other than a checkpoint, or a checkpoint and `overwrite` is False.
+        FileExistsError: The path is a file, has a `manifest.json` of its own, or a checkpoint and `overwrite` is False.
         TypeError, ValueError: An argument is not supported, or the state cannot be saved.
 
     Example:
@@ -212,7 +211,8 @@ def async_save(
         committed.add_done_callback(partial(_forward_result, done=done, final=final, save=save, rank=group.rank))
         committed.add_done_callback(lambda _: group.directories.pop(save, None))
         try:
-            _refuse_directory(final, replaces)
+            if checkpoint_at(final).has_replaceable() and not replaces:
+                raise FileExistsError(f"{final} has a checkpoint, and overwrite=False: choose another checkpoint_id")
             # A skipped checkpoint needs no handling here: it is reported to the committer as failed.
             with awaiting():
                 group.saver.save(save.step, state_dict, into=into, home=str(final.parent))
@@ -250,7 +250,7 @@ def save(
         The checkpoint's `Metadata`.
 
     Raises:
-        FileExistsError: The path holds something other than a checkpoint, or a checkpoint and `overwrite` is False.
+        FileExistsError: The path is a file, has a `manifest.json` of its own, or a checkpoint and `overwrite` is False.
         TypeError, ValueError: An argument is not supported, or the state cannot be saved.
         OSError: The checkpoint was not committed, for example because a rank could not write (`NotPublished`).
 
@@ -368,24 +368,6 @@ def _redirected(path: _Place) -> _Place | Path:
     if saved is None:
         return path
     return saved
-
-
-def _refuse_directory(final: Location, replaces: bool) -> None:
-    """Refuse to overwrite a file, or a directory that holds something other than a checkpoint."""
-    try:
-        inside = checkpoint_at(final).entries_to_replace()
-    except FileNotFoundError:
-        return
-    except NotADirectoryError:
-        if final.exists():
-            raise FileExistsError(f"{final} is a file: choose another checkpoint_id") from None
-        return  # the future reports the error
-    if not inside:
-        return
-    if not {MANIFEST, DCP_METADATA}.intersection(inside):
-        raise FileExistsError(f"{final} is not empty and contains no checkpoint: choose another checkpoint_id")
-    if not replaces:
-        raise FileExistsError(f"{final} has a checkpoint, and overwrite=False: choose another checkpoint_id")
 
 
 def close() -> None:

@@ -20,6 +20,8 @@ RESUME_ONLY = "RESUME_ONLY"
 
 The tracker file, `load` and an export pass over it if the script has a checkpoint.
 """
+QUARANTINED = "QUARANTINED"
+"""The mark of a replaced checkpoint that is kept only for diagnosis; see `storage/commits/quarantined.py`."""
 
 _ANY_BAD = re.compile(BAD + r"(-\d{1,9})?")
 _REASON_LIMIT = 1000

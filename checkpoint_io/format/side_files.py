@@ -97,6 +97,11 @@ def _ranks_with_file(root: Location, directory: str, function: int) -> list[int]
     return sorted(int(match[2]) for match in matches if match and int(match[1]) == function)
 
 
+def is_side_file_copy(name: str) -> bool:
+    """Whether a file in a checkpoint is one of the copies that this module writes there."""
+    return bool(_ARCHIVE.fullmatch(name) or _OWN_CHANGES.fullmatch(name))
+
+
 def names_in(directory: Location) -> list[str]:
     """Return the entries of a directory, which may be missing. Raises OSError."""
     try:

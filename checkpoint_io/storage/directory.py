@@ -9,9 +9,8 @@ from contextlib import AbstractContextManager, contextmanager, suppress
 from pathlib import Path
 from typing import BinaryIO
 
-from ...protocol.host.directory_trial import check_writable
+from ...protocol.host.directory_trial import TRIAL, check_writable
 from ...protocol.host.files import (
-    TRASH,
     delete_tree,
     free_space,
     new_file,
@@ -216,7 +215,7 @@ class DirectoryStorage:
     def check_space(self, needed_bytes: int) -> str | None:
         try:
             self.make()
-            with tempfile.TemporaryFile(dir=self._path, prefix=TRASH, buffering=0) as file:
+            with tempfile.TemporaryFile(dir=self._path, prefix=TRIAL, buffering=0) as file:
                 file.write(bytes(4096))
                 os.fsync(file.fileno())
             space = os.statvfs(self._path)

@@ -37,5 +37,5 @@ def absolute_location(given: str) -> str:
 
 
 def shortened_location(given: str) -> str:
-    """Like `absolute_location`, but a `..` also cancels a link. The drop-in functions have always saved there."""
+    """Like `absolute_location`, but a `..` also cancels a link. The drop-in `save` wrote there up to 0.10.0."""
     return given if is_store_url(given) else os.path.abspath(given)

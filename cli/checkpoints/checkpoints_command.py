@@ -391,6 +391,8 @@ def checkpoint_to_export(
     for newer in (each for each in rows if each.damaged and each.step > row.step):
         advice = f"export the newest complete checkpoint with --step {row.step}"
         raise CommandError(f"the newer checkpoint {newer.name} is not usable ({newer.why}); {advice}")
+    if step is None:
+        exporting.refuse_diverged(row, rows)
     print_lines(f"exporting step {row.step} from {row.name}")
     return exporting.opened(row)
 

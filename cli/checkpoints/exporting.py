@@ -18,7 +18,8 @@ from ...checkpoint_io.storage.commits.found import FoundKind
 from ...checkpoint_io.storage.location import Location
 from ...protocol.checkpoints import Resume, Tier, abandoned_by_rollback
 from ..options import byte_count
-from .listing import Row
+from ..printing import CommandError
+from .listing import Row, last_good
 
 DTYPES = {"float32": "fp32", "bfloat16": "bf16", "float16": "fp16", "float64": "fp64"}
 """torch's names, and their usual abbreviations."""
@@ -79,6 +80,20 @@ def default_rows(rows: Sequence[Row]) -> Sequence[Row]:
     left = abandoned_by_rollback(row.save for row in of_function if row.save is not None)
     on_branch = [row for row in of_function if not row.is_abandoned and row.save not in left]
     return [row for row in on_branch if not row.is_resume_only] or rows
+
+
+def refuse_diverged(row: Row, rows: Sequence[Row]) -> None:
+    """Raise CommandError if `row` is later than the last good checkpoint of a training whose loss is not finite."""
+    if row.divergence is None:
+        return
+    good_step = last_good((each for each in rows if each.complete), row.divergence)
+    if good_step is not None and row.step <= good_step:
+        return
+    problem = f"the loss has not been finite since step {row.divergence.step}, so step {row.step} may be ruined"
+    fix = f"to export it all the same, pass --step {row.step}"
+    if good_step is not None:
+        fix = f"export the last good checkpoint with --step {good_step}; {fix}"
+    raise CommandError(f"{problem}: {fix}")
 
 
 def committed(directory: Location) -> tuple[Location, Resume | None]:

@@ -26,6 +26,7 @@ from ...checkpoint_io.storage.commits.rename.untracked import scan_untracked
 from ...checkpoint_io.storage.commits.stores import checkpoint_at
 from ...checkpoint_io.storage.location import Location, storage
 from ...protocol.checkpoints import SaveId, Tier
+from ...protocol.divergence import Divergence, last_good_step
 from ...protocol.host.text import counted, size
 from ...protocol.training import NO_ID, training_id_of
 from ..printing import print_note
@@ -68,6 +69,8 @@ class Row(msgspec.Struct, kw_only=True):
     """Whether this local checkpoint belongs to another training than that of the listed durable directory."""
     is_abandoned: bool = False
     """Whether a rollback has left the checkpoint's branch."""
+    divergence: Divergence | None = None
+    """Set if the loss of the checkpoint's resilient function has stopped being finite, and has not recovered."""
     is_standby: bool = False
     """Whether it is a `standby_*` beside Megatron's checkpoints."""
     is_implied: bool = False
@@ -161,10 +164,12 @@ def implied_rows(save: Location, local: Path | None) -> list[Row]:
 
 
 def mark_unused(rows: Iterable[Row], save: Location) -> None:
-    """Mark the checkpoints that a job with the durable directory `save` would not resume from."""
+    """Mark the checkpoints that a job with the durable directory `save` would not resume from, and divergences."""
     file = read_training(save / IN_HOME)
     record = file.training if file else None
+    divergences = {each.function: each for each in record.divergences} if record else {}
     for row in rows:
+        row.divergence = divergences.get(row.found[0].function)
         if row.save is None:
             continue
         is_own = record.owns(row.save.attempt_id) if record else training_id_of(row.save.attempt_id) == NO_ID
@@ -172,6 +177,12 @@ def mark_unused(rows: Iterable[Row], save: Location) -> None:
             row.is_foreign = True
         elif record is not None:
             row.is_abandoned = record.abandons(row.step, row.save.attempt_id, row.found[0].function)
+
+
+def last_good(rows: Iterable[Row], divergence: Divergence) -> int | None:
+    """Return the step of the last good checkpoint among `rows`, as the job's retention would choose it."""
+    own = (row for row in rows if row.divergence == divergence and not (row.is_foreign or row.is_abandoned))
+    return last_good_step((row.step for row in own), divergence.step)
 
 
 def durable_row(found: FoundSave) -> Row:

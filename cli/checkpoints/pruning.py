@@ -7,21 +7,24 @@ Rules:
 3. Unfinished checkpoints are deleted after an hour without writes, unless only their final rename is missing, which the
    next job performs.
 4. A checkpoint that is marked as bad, or to be kept, is deleted only if its step is given explicitly.
-5. Files that perdure did not write are never deleted.
+5. Files that perdure did not write are never deleted, except inside a checkpoint in Megatron's format.
 6. On the local tier these rules apply to each training. If `save` is given, only its own training is pruned.
 7. An extra checkpoint, such as a rescue or a final copy, never displaces a regular one.
+8. While the training's loss is not finite, each tier keeps its last good checkpoint, unless that step is given.
 """
 
 from collections.abc import Sequence
+from pathlib import Path
 
 from ...checkpoint_io.directory.prune import prune
 from ...checkpoint_io.format.shards import is_unsure, read_uncommitted
 from ...checkpoint_io.format.sidecar import BadFormat
 from ...checkpoint_io.storage.commits.found import FoundKind
+from ...checkpoint_io.storage.commits.rename.delete import delete_checkpoint
 from ...checkpoint_io.storage.location import Location, storage
 from ...protocol.checkpoints import Tier, abandoned_by_rollback
 from ...protocol.training import NO_ID, training_id_of
-from .listing import Row
+from .listing import Row, last_good
 
 UNDER_WAY_S = 3600.0
 """An unfinished checkpoint that was modified within this many seconds may still be in progress."""
@@ -34,6 +37,7 @@ def outdated(rows: Sequence[Row], keep: int) -> list[Row]:
         mine = [row for row in rows if row.tier is tier and not row.is_foreign]
         kept = newest([row for row in mine if not row.is_kept], keep)
         kept |= newest([row for row in mine if not row.is_kept and not row.is_extra], keep)
+        kept |= last_good_steps(mine)
         to_delete += [row for row in mine if resumable(row) and row.step not in kept and not row.is_kept]
         to_delete += [row for row in mine if unfinished(row) and row.age > UNDER_WAY_S and not awaits_commit(row)]
     return to_delete
@@ -53,6 +57,15 @@ def newest(rows: Sequence[Row], count: int) -> set[int]:
         steps.update(list(dict.fromkeys(row.step for row in mine))[-count:])
         steps.update([row.step for row in mine if row.complete][-1:])
     return steps
+
+
+def last_good_steps(rows: Sequence[Row]) -> set[int]:
+    """Return the steps that a tier keeps for divergences. As in `newest`, shards may be out of sight."""
+    steps: set[int | None] = set()
+    for divergence in {row.divergence for row in rows if row.divergence is not None}:
+        steps.add(last_good(filter(resumable, rows), divergence))
+        steps.add(last_good((row for row in rows if row.complete), divergence))
+    return {step for step in steps if step is not None}
 
 
 def series_of(row: Row) -> tuple[int, int]:
@@ -118,4 +131,6 @@ def delete(row: Row, save: Location | None) -> list[str]:
     if shares_its_name and row.save is not None and save is not None:
         late: list[str] = []
         return prune(save, row.save, row.tier, warn=late.append) + late
+    if row.tier is Tier.DURABLE and row.kind is not FoundKind.SAVING and isinstance(row.directory, Path):
+        return delete_checkpoint(row.directory, row.step)
     return [problem for directory in row.directories for problem in storage(directory).delete()]

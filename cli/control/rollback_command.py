@@ -13,7 +13,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         "step",
         type=_step,
         metavar="STEP",
-        help="The checkpoint's step, or its name such as iter_0001000. The steps since the newest one are not saved.",
+        help="The checkpoint's step, or its name such as iter_0001000. The present step is saved and kept first.",
     )
     live_job.add_arguments(parser)
 

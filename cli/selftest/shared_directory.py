@@ -4,20 +4,21 @@ Every node announces itself with a file. Node 0 leads: it publishes an order tha
 code. The other nodes follow the order, and leave a second file when they exit. Each file has a single writer.
 """
 
-import shutil
+import re
 from contextlib import suppress
 from pathlib import Path
 from typing import TypeVar
 
 import msgspec
 
-from ...protocol.host.files import write_atomic
+from ...protocol.host.files import delete_tree, write_atomic
 from ...protocol.host.lookup import refresh_lookup
 from ...worker_runtime.selftest.cases import SelftestJob
 
 T = TypeVar("T")
 
 DEFAULT_PARENT = "perdure-runs"
+_OWN_ENTRY = re.compile(r"node-\d+\.json|order\.json|left-\d+|job-\d+")
 
 
 class SelftestNode(msgspec.Struct, frozen=True):
@@ -75,10 +76,16 @@ class SharedDirectory:
 
     def clean(self, *, keep_logs: bool) -> None:
         """Delete the self-test's checkpoints and, unless `keep_logs`, its directory and an empty `perdure-runs`."""
-        for each in self.path.glob("job-*/checkpoints") if keep_logs else (self.path,):
-            shutil.rmtree(each, ignore_errors=True)
-        if self.path.parent.name == DEFAULT_PARENT:
-            with suppress(OSError):
+        for checkpoints in self.path.glob("job-*/checkpoints"):
+            delete_tree(checkpoints)
+        if keep_logs:
+            return
+        for entry in list(self.path.glob("*")):
+            if _OWN_ENTRY.fullmatch(entry.name):  # without Slurm, the directory may have existed before
+                delete_tree(entry)
+        with suppress(OSError):
+            self.path.rmdir()
+            if self.path.parent.name == DEFAULT_PARENT:
                 self.path.parent.rmdir()
 
     def _read(self, name: str, kind: type[T]) -> T | None:

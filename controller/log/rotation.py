@@ -42,7 +42,9 @@ class Rotation:
         left = self.file_bytes * (1 + self.backups)
         for number in sorted(filter(str.isdecimal, numbers), key=int, reverse=True):
             directory = path.parent / f"attempt-{number}"
-            for log in sorted(directory.glob(f"{path.name}*")) if (directory / HISTORY_NAME).is_dir() else ():
+            if not (directory / HISTORY_NAME).is_dir():
+                continue
+            for log in sorted([*directory.glob(path.name), *directory.glob(f"{path.name}.[0-9]")]):
                 left -= log.lstat().st_size
                 if left < 0:
                     log.unlink()

@@ -8,6 +8,7 @@ names that start with `NEW` or `TRASH`, and a later cleanup of the directory rem
 import ctypes
 import errno
 import os
+import re
 import secrets
 import stat
 from collections.abc import Callable, Generator
@@ -21,6 +22,7 @@ NEW = ".new-"
 """Name prefix of temporary files that are being written."""
 TRASH = ".trash-"
 """Name prefix of files and directories that are being deleted."""
+_LEFTOVER = re.compile(r"\.(new|trash)-[0-9a-f]{8}-.+|\.trash-trial-.+")
 
 WRITE_ATTEMPTS = 5
 """Maximum attempts to write a file whose temporary file is deleted by a concurrent cleanup."""
@@ -45,6 +47,11 @@ A running job waits for these too, because it has work to lose. A first start re
 
 _UNSUPPORTED = frozenset({errno.EOPNOTSUPP, errno.ENOSYS, errno.EINVAL})
 """Error numbers for a system call that the file system does not support."""
+
+
+def is_leftover(name: str) -> bool:
+    """Whether perdure has given this name to a temporary file. A user's `.new-config` has only the prefix."""
+    return _LEFTOVER.fullmatch(name) is not None
 
 
 def may_pass(error: Exception) -> bool:

@@ -2,7 +2,7 @@
 
 import pytest
 
-from perdure.protocol.arguments import MAX_NAMES, POSITIONAL, arguments_of, changed_names, digest_of
+from perdure.protocol.arguments import MAX_NAMES, POSITIONAL, arguments_of, changed_names, digest_of, with_other_values
 from perdure.protocol.frameworks import RUNNER
 
 COMMAND = "python a.py data --lr 0.1 -b 8 model.depth=2 --layers 1 -2 --amp"
@@ -41,3 +41,18 @@ def test_the_description_is_bounded():
     command = ["./train", *(f"--option{number}" for number in range(5000))]
     assert len(arguments_of(command)) == MAX_NAMES
     assert arguments_of(command) != arguments_of(command[:-1])
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "names"),
+    [
+        ("0.1 -b 8", "0.2", ["--lr"]),
+        ("depth=2", "depth=3 +fold=1", ["model.depth"]),
+        ("data", "other", ["positional argument 1"]),
+        ("data", "data more", []),
+        ("--amp", "--eval", []),
+        ("a.py", "copy/a.py", []),
+    ],
+)
+def test_only_an_argument_of_both_launches_has_another_value(old, new, names):
+    assert with_other_values(arguments_of(COMMAND.split()), arguments_of(COMMAND.replace(old, new).split())) == names

@@ -15,6 +15,7 @@ from typing import NamedTuple, Protocol
 from ....protocol.checkpoints import CommitOrder, SaveId
 from ....protocol.errors import PerdureError
 from ...format.commit_files import OnDiffering, ignore
+from ...format.names import MANIFEST
 from ...format.sidecar import Manifest
 from ..interface import Guard, unguarded
 from ..location import Location
@@ -32,6 +33,11 @@ class CommitFailed(PerdureError):
 
 class NotPublished(PerdureError, OSError):
     """The checkpoint was not committed, for example because a rank could not write its shard. The message says why."""
+
+
+def foreign_manifest_error(directory: Location) -> FileExistsError:
+    fix = "rename that file, or choose another checkpoint_id"
+    return FileExistsError(f"{directory / MANIFEST} is not perdure's, and a checkpoint needs that name: {fix}")
 
 
 class CommitRequest(NamedTuple):
@@ -80,8 +86,8 @@ class StoredCheckpoint(Protocol):
 
     # ---- for the drop-in `save`, whose caller chooses the name, and replaces the checkpoint that has it ----------
 
-    def entries_to_replace(self) -> list[str]:
-        """Return the entries that `replace` would remove. Raises FileExistsError if it could not do that atomically."""
+    def has_replaceable(self) -> bool:
+        """Whether a checkpoint has this name. Raises FileExistsError if `replace` would fail, or harm another file."""
         ...
 
     def destination(self, save: SaveId) -> str:
@@ -91,8 +97,8 @@ class StoredCheckpoint(Protocol):
     def replace(self, order: CommitOrder, abandoned_s: float) -> Manifest:
         """Commit the shards in `destination` under this name, so that a complete checkpoint exists at all times.
 
-        Afterwards, delete the files of killed processes that have not changed for `abandoned_s`. Raises CommitFailed
-        or NotPublished if a retry would not help.
+        Only the files of the old checkpoint are deleted, and those of killed processes that have not changed for
+        `abandoned_s`. Raises CommitFailed or NotPublished if a retry would not help.
         """
         ...
 

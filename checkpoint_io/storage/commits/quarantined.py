@@ -10,9 +10,9 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import TypeVar
 
+from ...format.marks import QUARANTINED as QUARANTINED
 from ..objects import ObjectPath
 
-QUARANTINED = "QUARANTINED"
 QUARANTINED_KEPT = 2
 
 _Directory = TypeVar("_Directory", Path, ObjectPath)

@@ -7,10 +7,10 @@ Rules:
    (`saves/resume/rollback.py`). The rollback takes effect when the ranks have finished a step, because only that proves
    that the trainer can use the checkpoint. It is undone if the checkpoint is lost before that, or may have caused a
    failure.
-3. The steps since the newest checkpoint are not saved. Later checkpoints are abandoned, not deleted, and a rollback to
-   one of them returns to its branch.
+3. The present step is saved first, as by `perdure checkpoint --keep`, if the job can do that. The rollback is refused
+   if that write fails. Later checkpoints are abandoned, not deleted, and a rollback to one returns to its branch.
 4. The steps after the checkpoint count as progress again.
-5. Earlier requests and planned restarts finish first, so `perdure checkpoint --keep` can precede a rollback.
+5. Earlier requests and planned restarts finish first.
 6. The next round begins only when all ranks have left the abandoned one, or have been killed after `barrier_timeout`.
 7. The command succeeds once a later attempt would follow the rollback: a scan has found the record in the home. Later
    attempts may reach neither a former directory nor the local tier, so a rollback to a checkpoint there takes effect
@@ -51,12 +51,12 @@ def advance(job: JobState, pending: PendingRequest) -> bool:
             return _follow_round(job, pending)
         case RequestPhase.RECORDING:
             return _confirm_record(job, pending)
-        case _:  # the ranks verify the checkpoint, or the rollback has happened and needs a new one
+        case _:  # the ranks verify the checkpoint, or save one before or after the rollback
             return requested_steps.advance(job, pending)
 
 
 def _leave_queue(job: JobState, pending: PendingRequest) -> bool:
-    """Refuse a queued rollback, search for its checkpoint, have that verified, or carry it out."""
+    """Refuse a queued rollback, search for its checkpoint, have that verified, save the present step, or go back."""
     step = pending.request.step
     if why := _refusal(job, step):
         return job.conclude(pending, why)
@@ -79,10 +79,22 @@ def _leave_queue(job: JobState, pending: PendingRequest) -> bool:
         return job.conclude(pending, f"the trainer would not resume from step {step}, because {why}: {fix}")
     if pending.verified != base:
         return _have_verified(job, pending, job.saves.records[base])
+    if _must_save_first(job, pending):
+        pending.save_attempts += 1
+        requested_steps.ask(job, pending)
+        return True
     job.stop.planned = pending.title
     planned_restart.leave_round(job)
     _roll_back(job, pending, base)
     return True
+
+
+def _must_save_first(job: JobState, pending: PendingRequest) -> bool:
+    if pending.present_step is not None or pending.save_attempts >= requested_steps.SAVE_ATTEMPTS:
+        return False
+    if job.script.phase.is_finished and job.script.phase.round == job.round.index:
+        return False  # the ranks have left their loop, and come to no further step
+    return not requested_steps.checkpoint_refusal(job, keeps=True)
 
 
 def _obstacle(job: JobState, pending: PendingRequest) -> str:
@@ -264,7 +276,10 @@ def _take_effect(job: JobState, pending: PendingRequest) -> None:
     if plan is None or plan.resume.step < pending.request.step:
         job.conclude(pending, f"{done}, but round {round.index} has not resumed from that step")
         return
-    pending.note_applied(f"{done}, and round {round.index} {plan.text}")
+    present = "the step that the job had reached could not be saved"
+    if pending.present_step is not None:
+        present = f"step {pending.present_step} is saved, and exempt from most_recent_k"
+    pending.note_applied(f"{done}, and round {round.index} {plan.text}; {present}")
     if pending.needs_checkpoint:
         pending.move_to(RequestPhase.QUEUED)
     else:

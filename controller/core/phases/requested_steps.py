@@ -32,6 +32,8 @@ ANSWER_S = 30.0
 """How long ranks wait for one that does not answer."""
 CHECK_S = 120.0
 """How long the check of a new directory may take."""
+SAVE_ATTEMPTS = 2
+"""How often a rollback tries to save the present step, if faults prevent that. They may be why the job goes back."""
 
 
 def checkpoint_refusal(job: JobState, *, keeps: bool) -> str:
@@ -88,7 +90,7 @@ def _leave_queue(job: JobState, pending: PendingRequest) -> bool:
     is_training = job.phase is JobPhase.RUNNING and job.round.times.entered is not None
     # The ranks answer one question at a time.
     if is_training and job.round.orders.question is None:
-        _ask(job, pending)
+        ask(job, pending)
         return True
     if job.now >= pending.until:
         return _fail(job, pending, f"no round has run for {pending.limit_s:g} s (save_timeout); try again")
@@ -99,7 +101,7 @@ def _refusal(job: JobState, pending: PendingRequest) -> str:
     if pending.is_automatic and (why := move_conditions.why_no_save(job)):
         return why
     if pending.request.action is not Action.SET:
-        return checkpoint_refusal(job, keeps=pending.request.keeps)
+        return checkpoint_refusal(job, keeps=pending.keeps)
     if pending.is_applied:
         return ""
     return operator_settings.refusal(job, pending.request.values)
@@ -108,7 +110,7 @@ def _refusal(job: JobState, pending: PendingRequest) -> str:
 # ---- agreeing on the step -------------------------------------------------------------------------------------
 
 
-def _ask(job: JobState, pending: PendingRequest) -> None:
+def ask(job: JobState, pending: PendingRequest) -> None:
     """Ask the ranks to check the request's new directory if that is still to do, or else for their steps."""
     directory = pending.request.values.get(SAVE)
     if isinstance(directory, str) and directory and not pending.real_path:
@@ -211,6 +213,10 @@ def _order(job: JobState, pending: PendingRequest, question: StepQuestion, answe
     # Check again, because the job may have changed while the ranks answered.
     if why := _refusal(job, pending):
         return _fail(job, pending, why)
+    if ignores_due and pending.saves_present:
+        pending.save_attempts = SAVE_ATTEMPTS
+        _requeue(job, pending)
+        return True
     if ignores_due and (not is_set or request.values.keys() & INTERVALS):
         fix = "a hand-written loop must ask after every step; see docs/resilient.md#hand-written-loops"
         return _fail(job, pending, f"the training has not asked whether a checkpoint is due: {fix}")
@@ -322,13 +328,18 @@ def _conclude_stored(job: JobState, pending: PendingRequest, save: SaveId) -> bo
     request = pending.request
     if SAVE in request.values and job.saves.moves.home:
         return False
-    if request.keeps and record is None:
+    if pending.keeps and record is None:
         if _is_being_saved(job, save):
             return False
         fix = "so --keep has no effect on it: copy the checkpoint"
         return job.conclude(pending, f"the framework has saved step {save.step}, {fix}")
-    if request.keeps and not (record and record.is_kept and record.durable_is_good):
+    if pending.keeps and not (record and record.is_kept and record.durable_is_good):
         return False
+    if pending.saves_present:
+        pending.present_step = save.step
+        pending.kept = None
+        _requeue(job, pending)
+        return True
     return job.conclude(pending, text=_describe_stored(job, pending, save))
 
 
@@ -351,6 +362,9 @@ def _describe_stored(job: JobState, pending: PendingRequest, save: SaveId) -> st
 def _fail(job: JobState, pending: PendingRequest, why: str) -> bool:
     if pending.is_applied and pending.request.action is Action.ROLLBACK:
         why = f"{pending.changes}, but {why}. Until a checkpoint is committed, a requeue would undo the rollback"
+    elif pending.saves_present and pending.phase is RequestPhase.SAVING:
+        fix = f"to go back without it, stop the job, and start it with --ckpt-step {pending.request.step}"
+        why = f"the job has not gone back, because it cannot save the present step first: {why}; {fix}"
     elif pending.is_applied and (home := job.saves.moves.home):
         why = f"{pending.changes}, but {why}. Until a checkpoint is committed there, a requeue would resume from {home}"
     return job.conclude(pending, why)

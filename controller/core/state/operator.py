@@ -7,7 +7,7 @@ import msgspec
 
 from ....protocol.checkpoints import SaveId
 from ....protocol.config.knobs import Value
-from ....protocol.control.operator_request import OperatorRequest
+from ....protocol.control.operator_request import Action, OperatorRequest
 from ....protocol.run_files.changed_settings import ChangedSetting
 from ....protocol.settings import Settings
 from .commands import Answer
@@ -19,7 +19,8 @@ class RequestPhase(str, Enum):
 
     checkpoint, set:   QUEUED -> AGREEING -> SAVING
     set save=...:      QUEUED -> CHECKING -> QUEUED -> AGREEING -> SAVING
-    rollback:          QUEUED -> CHECKING -> QUEUED -> RESTARTING -> RECORDING, or from RESTARTING on like a checkpoint
+    rollback:          QUEUED -> CHECKING -> QUEUED -> AGREEING -> SAVING -> QUEUED -> RESTARTING -> RECORDING,
+                       or from RESTARTING on like a checkpoint
     """
 
     QUEUED = "queued"
@@ -78,6 +79,20 @@ class PendingRequest:
     """Whether later attempts follow a rollback only once a new checkpoint is committed."""
     kept: SaveId | None = None
     """The checkpoint that is being committed with the mark to keep it."""
+    save_attempts: int = 0
+    """How often a rollback has begun to save the present step."""
+    present_step: int | None = None
+    """The step that a rollback has saved before it goes back."""
+
+    @property
+    def saves_present(self) -> bool:
+        """Whether its checkpoint is that of the present step, which a rollback saves before it goes back."""
+        return self.request.action is Action.ROLLBACK and not self.is_applied
+
+    @property
+    def keeps(self) -> bool:
+        """Whether its checkpoint is exempt from retention, which would delete an abandoned one first."""
+        return self.request.keeps or self.saves_present
 
     def move_to(self, phase: RequestPhase) -> None:
         """Set the request's phase. Raise IllegalTransition, a bug, if that change is forbidden."""

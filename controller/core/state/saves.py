@@ -235,6 +235,8 @@ class CheckpointRecord:
     """Whether it is exempt from retention, because `perdure checkpoint --keep` has saved it."""
     is_marked_extra: bool = False
     """Whether this job or an earlier one has stored it as an extra checkpoint; see `saves/tracking/extras.py`."""
+    is_for_reload: bool = False
+    """Whether it was saved only because `perdure reload` has stopped the ranks at its step."""
     is_adopted: bool = False
     """Whether it was saved as an extra checkpoint, but stands for one that the script has asked for."""
     is_last: bool = False

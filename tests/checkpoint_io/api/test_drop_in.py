@@ -53,9 +53,10 @@ def test_one_process(tmp_path: Path) -> None:
     assert sorted(each.name for each in tmp_path.iterdir()) == [f"step_{n}" for n in range(1, 6)]
 
 
-def test_a_directory_with_other_contents_is_refused(tmp_path: Path) -> None:
+def test_a_file_in_the_way_is_refused(tmp_path: Path) -> None:
     (tmp_path / "thesis.tex").touch()
-    with pytest.raises(FileExistsError, match="is not empty and contains no checkpoint"):
+    (tmp_path / "manifest.json").write_text('{"files": ["thesis.tex"]}')
+    with pytest.raises(FileExistsError, match=r"manifest\.json is not perdure's"):
         checkpoint_io.async_save(state_of(1), checkpoint_id=tmp_path)
     with pytest.raises(FileExistsError, match="is a file"):
         checkpoint_io.async_save(state_of(1), checkpoint_id=tmp_path / "thesis.tex")
@@ -243,8 +244,8 @@ APART = """
             return str(error)
     if mine == 1:
         os.mkdir(f"{folder}/full-1")
-        open(f"{folder}/full-1/thesis.tex", "w").close()
-    assert "is not empty" in failure(f"full-{mine}"), "which only one of them can see"
+        open(f"{folder}/full-1/manifest.json", "w").close()
+    assert "is not perdure's" in failure(f"full-{mine}"), "which only one of them can see"
     said = failure(f"at-{mine}")
     assert "rank 1 was given" in said and "the same directory" in said, said
     assert failure("same") is None

@@ -128,7 +128,7 @@ def test_the_final_copy_retries_an_error_that_may_pass(monkeypatch, tmp_path, er
 def test_finish_reports_failures_and_sweeps(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     left = tmp_path / saving_name(SaveId(100, 0xAB, 0))
     left.mkdir()
-    half_deleted = tmp_path / ".trash-1-iter_0000010"
+    half_deleted = tmp_path / ".trash-0000000a-iter_0000010"
     half_deleted.mkdir()
 
     async def main() -> None:

@@ -249,7 +249,7 @@ def test_inventory_of_both_tiers(tmp_path: Path) -> None:
     flip_bit(save / committed_name(200) / sidecar_name(1), 999)
     folder = local_save_of(local, "n0", NEXT, [0, 1])
     mark_bad(folder, "for a test", 1)
-    (local / "n0" / f"{TRASH}1").mkdir()
+    (local / "n0" / f"{TRASH}0000000a-iter_0000001").mkdir()
     (folder / f"{TEMPORARY}left").touch()
     with DaemonProcess("n0", KEYS, save=save, local=local) as daemon:
         daemon.order()

@@ -94,11 +94,11 @@ def test_sweeping(tmp_path: Path) -> None:
     commit(tmp_path, written_save(tmp_path, SaveId(80, 5, 1)), created=1.0)
     for save in (A, B):
         written_save(tmp_path, save)
-    deep = tmp_path / ".trash-1-iter_0000001" / "a" / "b"
+    deep = tmp_path / ".trash-0000000a-iter_0000001" / "a" / "b"
     deep.mkdir(parents=True)
     (deep / "file").touch()
     os.symlink(tmp_path / "iter_0000080", deep / "link")
-    (tmp_path / f".new-12-{TRACKER}").touch()
+    (tmp_path / f".new-0000000c-{TRACKER}").touch()
     (tmp_path / "notes").mkdir()
     assert sweep(tmp_path) == []
     saving = ["iter_0000100.saving-5-1", "iter_0000100.saving-6-0"]
@@ -144,7 +144,7 @@ def test_a_checkpoint_that_is_a_mount_point(busy: Path) -> None:
 
 def test_concurrent_deletions(tmp_path: Path) -> None:
     for number in range(300):
-        (tmp_path / ".trash-1" / str(number)).mkdir(parents=True)
+        (tmp_path / ".trash-0000000a-iter_0000001" / str(number)).mkdir(parents=True)
     code = "import sys, pathlib as l, perdure.checkpoint_io.directory.prune as p\n"
     code += "sys.exit(len(p.sweep(l.Path(sys.argv[1]))))"
     both = [subprocess.Popen([sys.executable, "-c", code, tmp_path]) for _ in range(2)]
@@ -157,7 +157,7 @@ def test_a_second_try_deletes_what_the_first_has_only_renamed(tmp_path: Path, ti
     """For example, the disk was briefly read-only. The order is done only when the space is free."""
     save, local = SaveId(10, 1, 0), tier is Tier.LOCAL
     folder = tmp_path / "n0" if local else tmp_path
-    (folder / f".trash-1-{local_name(save) if local else committed_name(10)}" / "shard").mkdir(parents=True)
-    (folder / f".trash-2-{committed_name(20)}").mkdir()
+    (folder / f".trash-0000000a-{local_name(save) if local else committed_name(10)}" / "shard").mkdir(parents=True)
+    (folder / f".trash-0000000b-{committed_name(20)}").mkdir()
     assert prune(tmp_path, save, tier, "n0") == []
-    assert os.listdir(folder) == [f".trash-2-{committed_name(20)}"]
+    assert os.listdir(folder) == [f".trash-0000000b-{committed_name(20)}"]

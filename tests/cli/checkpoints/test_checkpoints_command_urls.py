@@ -15,6 +15,8 @@ from perdure.checkpoint_io import async_save, load, read_back
 from perdure.checkpoint_io import save as drop_in_save
 from perdure.checkpoint_io.api import drop_in
 from perdure.checkpoint_io.format.directory_key import make_key
+from perdure.checkpoint_io.storage.commits.stores import checkpoint_at
+from perdure.checkpoint_io.storage.location import location_of
 
 from ...checkpoint_io.ranks import run_ranks
 from ...checkpoint_io.sample_checkpoints import flip_bit
@@ -105,10 +107,23 @@ def test_a_save_replaces_a_checkpoint_only_when_it_is_complete(s3, capsys):
     assert call(capsys, "export", "--save", url, f"{s3.url}/model")[0] == 0
     assert torch.equal(safetensors.torch.load(s3.get("model/model.safetensors"))["w"], weights[2])
     assert json.loads(s3.get("model/model.safetensors.index.json"))["weight_map"] == {"w": "model.safetensors"}
-    with pytest.raises(FileExistsError, match="contains no checkpoint"):
-        drop_in_save(state, checkpoint_id=f"{s3.url}/model")
     with pytest.raises(FileExistsError, match="overwrite=False"):
         drop_in_save(state, storage_writer=dcp.FileSystemWriter(url, overwrite=False))
+
+
+def test_a_save_keeps_the_other_objects_below_its_name(s3):
+    users = ["run/2025-10-15/samples.txt", "run/config.json", "run/metadata.json"]
+    for key in users:
+        s3.put(key, b"mine")
+    for step, name in enumerate(("run", "run/best", "run")):
+        drop_in_save({"step": step}, checkpoint_id=f"{s3.url}/{name}")
+    checkpoint_at(location_of(f"{s3.url}/run"))._delete_abandoned(-60.0)  # as if all objects were old
+    drop_in_save({"step": 2}, checkpoint_id=f"{s3.url}/run")
+    assert [s3.get(key) for key in users] == [b"mine"] * 3
+    assert [read_back(f"{s3.url}/{name}") for name in ("run", "run/best")] == [{"step": 2}, {"step": 1}]
+    s3.put("data/manifest.json", b"[]")
+    with pytest.raises(FileExistsError, match="is not perdure's"):
+        drop_in_save({"step": 3}, checkpoint_id=f"{s3.url}/data")
 
 
 class Planted:

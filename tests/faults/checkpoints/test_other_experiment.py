@@ -1,4 +1,4 @@
-"""A launch with other arguments that gets a finished training's model is warned of that."""
+"""A launch whose options have other values does not get a finished training's model, unless it names the step."""
 
 import os
 import sys
@@ -75,26 +75,27 @@ BODIES = {"loop": LOOP, "huggingface": HUGGINGFACE, "lightning": LIGHTNING}
         *(pytest.param(framework, "fallback", marks=pytest.mark.release) for framework in ("huggingface", "lightning")),
     ],
 )
-def test_another_fold_gets_the_earlier_model_with_a_warning(launch, tmp_path, framework, level):
+def test_another_fold_does_not_get_the_earlier_model(launch, tmp_path, framework, level):
     script = tmp_path / "folds.py"
     script.write_text(f"{HEAD}{BODIES[framework]}Path('evaluated').touch()")
     evaluated = tmp_path / "evaluated"
     options = {"nproc": 2 if framework == "loop" else 1, "save": tmp_path / "saved", "exit_interval": 4}
 
-    def run(*arguments):
-        command = [sys.executable, str(script), f"--level={level}", *arguments]
-        job = launch("", command=attached(framework, command, os.environ), env=OFFLINE, torch=True, **options)
-        assert job.wait_end() == 0, job.output()
-        evaluated.unlink()
+    def run(*arguments, code=0, **settings):
+        command = attached(framework, [sys.executable, str(script), f"--level={level}", *arguments], os.environ)
+        job = launch("", command=command, env=OFFLINE, torch=True, **options, **settings)
+        assert job.wait_end() == code, job.output()
+        assert evaluated.exists() == (code == 0)
+        evaluated.unlink(missing_ok=True)
         return job.output(), (job.run_dir / "verdict.json").read_text()
 
     output, verdict = run("--fold=0", "--token", "hunter2")
     assert ("fallback level" in output) == (level == "fallback")
     assert "no step ran" not in verdict
     assert "exit_interval" not in verdict, "the training is finished, although at a multiple of that"
-    output, verdict = run("--fold=1", "--token", "hunter3")
-    warning, last_line = [line for line in output.splitlines() if "earlier training's model" in line]
-    assert warning == Mentions("(--fold, --token)", "--save")
-    assert last_line == Mentions("code 0", "(--fold, --token)")
-    assert "no step ran" in verdict
+    _, verdict = run("--fold=1", "--token", "hunter3", code=97)
+    assert verdict == Mentions("--fold, --token", "--save", "--ckpt-step 4")
+    assert "no step ran" in run("--fold=1", ckpt_step=4)[1]
+    if framework == "loop":
+        assert "no step ran" in run("--fold=0", "--evaluate")[1]
     assert [path for path in tmp_path.rglob("*") if path.is_file() and b"hunter" in path.read_bytes()] == []

@@ -22,6 +22,6 @@ def test_a_rollback_to_a_damaged_or_unfit_checkpoint_fails_and_the_job_trains_on
     assert not job.log("rollback")
 
     assert "the rollback is undone" in ask(job, "rollback", unfit, code=1)
-    assert job.wait_event("resumed", round=2).more["step"] == newest
+    assert job.wait_event("resumed", round=2).more["step"] > newest, "the rollback has saved the present step"
     job.wait_event("step", round=2)
     assert_undisturbed(launch, HEAD + STEPS, job)

@@ -17,14 +17,14 @@ def release(job, step):
     (job.home / f"release:{step}").touch()
 
 
-def save(job, step, *words):
-    """Return the output of `perdure checkpoint` for ranks that are held before `step`."""
+def save(job, step, *words, action="checkpoint"):
+    """Return the output of a command that saves, for ranks that are held before `step`."""
 
     def is_ordered():
         order = (core := core_of(job)) and core.state.round.orders.order
         return command.poll() is not None or (order and order.saves and order.step == step)
 
-    command = begin(job, "checkpoint", *words)
+    command = begin(job, action, *words)
     job.wait_for(is_ordered, "the order")
     release(job, step)
     return outcome(command)

@@ -35,11 +35,11 @@ def test_bridge_obeys_all_commands_and_ends_with_the_bits_of_an_undisturbed_run(
 
     wait_before(job, 13)
     job.wait_for(lambda: steps_in(root) == [3, 10], "the retention")
-    assert "round 1 resumes from step 3" in ask(job, "rollback", 3)
+    assert "round 1 resumes from step 3" in save(job, 13, 3, action="rollback")
     assert job.wait_end(DEADLINE_S) == 0, job.output()
     assert (resumed_from(job), weights(job)) == ([0, 3], undisturbed())
-    assert (saved(job, "checkpoint"), steps_in(root)) == ([3, 4, 10, 10, 20], [3, 20])
-    assert {7, 14} <= set(saved(job, "local_save")) <= {3, 4, 7, 10, 14, 20}
+    assert (saved(job, "checkpoint"), steps_in(root)) == ([3, 4, 10, 13, 10, 20], [3, 13, 20])
+    assert {7, 14} <= set(saved(job, "local_save")) <= {3, 4, 7, 10, 13, 14, 20}
     assert_shown(job, "local checkpoints")
 
 
@@ -95,7 +95,7 @@ def test_a_rollback_that_bridge_would_not_follow_is_refused(pretrain, undisturbe
     job = pretrain(options("dp", holds(10), train=SHORT, checkpoint=often))
     wait_before(job, 10)
     assert "would not resume from step 2" in ask(job, "rollback", 2, code=1)
-    ask(job, "rollback", 6)
+    save(job, 10, 6, action="rollback")
     assert job.wait_end(DEADLINE_S) == 0, job.output()
     assert (resumed_from(job), weights(job)) == ([0, 2, 4, 6, 6], undisturbed(train=SHORT))
 

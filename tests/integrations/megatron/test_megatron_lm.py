@@ -10,7 +10,7 @@ from tensorboard.backend.event_processing.event_accumulator import EventAccumula
 from ...faults.operator_commands import ask, steps_in
 from ...faults.restart_parts import assert_divided, restarts_in
 from ...suites import in_release
-from .held_jobs import holds, release, save, saved, wait_before
+from .held_jobs import holds, save, saved, wait_before
 from .jobs import DEADLINE_S, processes, reports, resume_results, resumed_from, tracked_step, weights
 from .lm_jobs import OVERLAPS, SCRIPT, run
 from .writer_jobs import largest_shard, lines, steps
@@ -59,8 +59,7 @@ def test_a_job_obeys_commands_and_survives_faults_and_plain_megatron_continues(p
     assert (resumed_from(job), processes(job)) == ([0, 4], 4)
     assert {1, 2, 3, 4} <= steps_in_tensorboard(tmp_path / "events"), "a replaced process has written its events"
     ask(job, "set", "most_recent_k=1")
-    assert "resumes from step 3" in ask(job, "rollback", 3)
-    release(job, 6)
+    assert "resumes from step 3" in save(job, 6, 3, action="rollback")
     assert job.wait_end(DEADLINE_S) == 128 + signal.SIGTERM, job.output()[-6000:]
     assert resumed_from(job) == [0, 4, 3, 8]
     assert resume_results(job)[1] == "verified", "the rollback repeats step 4"

@@ -14,7 +14,9 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
+from ....checkpoint_io.format.names import DCP_METADATA
 from ....protocol.host.limited_reads import read_limited
+from ....protocol.host.replacing import replace_files
 
 PARTIAL = ".perdure-partial"
 LATEST = ".perdure-latest.json"
@@ -121,29 +123,14 @@ def write_durably(path: Path, text: str) -> None:
 
 
 def commit(partial: Path, final: Path) -> None:
-    """Rename a finished file or directory. Entries of an existing directory `final` stay unless they are replaced."""
-    if not os.path.lexists(final) or (partial.is_file() and not final.is_dir()):
-        partial.replace(final)
+    """Rename a finished file or directory. Files of an existing directory `final` stay unless they are replaced."""
+    if partial.is_dir() and final.is_dir():
+        replace_files(final, partial)
         return
-    if partial.is_dir() and final.is_dir():  # a subclass of the trainer may have written to the final name
-        _copy_missing(final, partial)
-    replaced = partial.with_name(f"{partial.name}-replaced")
-    remove(replaced)
-    final.rename(replaced)
-    partial.rename(final)
-    remove(replaced)
-
-
-def _copy_missing(source: Path, target: Path) -> None:
-    """Copy the entries of the directory `source` that the directory `target` lacks."""
-    for entry in source.iterdir():
-        copy = target / entry.name
-        if copy.exists():
-            continue
-        if entry.is_dir():
-            shutil.copytree(entry, copy)
-        else:
-            shutil.copy2(entry, copy)
+    # Like Lightning, let a sharded checkpoint and a single file replace each other, but no other directory.
+    if partial.is_dir() or (final / DCP_METADATA).exists():
+        discard(final)
+    partial.replace(final)
 
 
 def commit_on_node(partial: Path, final: Path) -> None:

@@ -12,10 +12,13 @@ from ....format.shards import read_commit_file
 from ....format.sidecar import Manifest, digest_of
 from ...objects import ObjectPath
 from ..found import FoundSave
-from ..interface import CommitFailed, CommitRequest, NotPublished
+from ..interface import CommitFailed, CommitRequest, NotPublished, foreign_manifest_error
 from ..shard import ShardRequest, WrittenShard
 from . import commit, scan, shard
 from .layout import ANY_STEP, data_directory, data_directory_save, read_commit
+
+_EARLIEST_ATTEMPT_ID = 10**15
+"""The attempt ID of a drop-in save is its Unix time in microseconds."""
 
 
 @dataclass(frozen=True)
@@ -50,15 +53,18 @@ class MarkerCheckpoint:
     def write_shard(self, request: ShardRequest) -> WrittenShard:
         return shard.write_shard(self.path, request)
 
-    def entries_to_replace(self) -> list[str]:
-        entries = [name for name in self.path.names() if data_directory_save(name, ANY_STEP) is None]
+    def has_replaceable(self) -> bool:
+        entries = self.path.names()
         has_only_index = DCP_METADATA in entries and MANIFEST not in entries
         if sidecar_name(0) in entries or _has_foreign_data(entries) or has_only_index:
             raise FileExistsError(
                 f"{self.path} has a checkpoint that perdure has not committed there, and cannot replace atomically: "
                 "delete it, or choose another checkpoint_id"
             )
-        return entries
+        has_data = any(map(_is_data_directory, entries))
+        if MANIFEST in entries and not has_data and read_commit(self.path).is_damaged:
+            raise foreign_manifest_error(self.path)
+        return MANIFEST in entries
 
     def destination(self, save: SaveId) -> str:
         return f"{self.path}/"
@@ -93,8 +99,14 @@ class MarkerCheckpoint:
             changed_at[entry] = max(info.modified, changed_at.get(entry, 0.0))
         old = changed_at.get(MANIFEST, 0.0) - abandoned_s
         for entry, modified in changed_at.items():
-            if data_directory_save(entry, ANY_STEP) is not None and modified < old:
+            if _is_data_directory(entry) and modified < old:
                 (self.path / entry).delete()
+
+
+def _is_data_directory(name: str) -> bool:
+    """Whether a drop-in save has created this entry. A user's `2025-10-15` has the same form."""
+    save = data_directory_save(name, ANY_STEP)
+    return save is not None and save.attempt_id >= _EARLIEST_ATTEMPT_ID
 
 
 def _has_foreign_data(entries: Iterable[str]) -> bool:

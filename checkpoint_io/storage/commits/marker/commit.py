@@ -17,7 +17,7 @@ from ....format.shards import read_manifest
 from ....format.sidecar import BadFormat, Manifest, encode_manifest
 from ...interface import Guard
 from ...objects import ObjectPath
-from ..found import FoundKind, FoundSave
+from ..found import NO_CHECKPOINT, FoundKind, FoundSave
 from ..interface import CommitFailed, CommitRequest
 from ..quarantined import QUARANTINED, beyond_limit
 from .delete import delete_data_directory
@@ -46,7 +46,7 @@ def _try_commit(name: ObjectPath, request: CommitRequest, *, overwrite: bool) ->
     """Try once to write the commit record, and return the manifest. Return None if another process has changed it."""
     order = request.order
     record = _await_deletion(name)
-    there = _inspect_replaceable(name, record, order.save)
+    there = _inspect_replaceable(name, record, order.save, allows_others=overwrite)
     if there is not None and there.usable and there.save != order.over and not overwrite:
         if there.save == order.save:
             restore_index(name, record)
@@ -81,10 +81,15 @@ def _await_deletion(name: ObjectPath) -> CommitRecord:
     return record
 
 
-def _inspect_replaceable(name: ObjectPath, record: CommitRecord, save: SaveId) -> FoundSave | None:
-    """Return what has the name. Raise unless that is nothing, or a checkpoint that perdure has committed there."""
+def _inspect_replaceable(
+    name: ObjectPath, record: CommitRecord, save: SaveId, *, allows_others: bool
+) -> FoundSave | None:
+    """Return what has the name. Raise unless that is nothing, or a checkpoint that perdure has committed there.
+
+    allows_others: objects that belong to no checkpoint count as nothing.
+    """
     there = inspect_record(name, record)
-    if there is None:
+    if there is None or (allows_others and there.why == NO_CHECKPOINT):
         return None
     there.require_readable(f"{save} cannot be committed: ")
     if there.kind is not FoundKind.COMMITTED or there.is_uploaded:

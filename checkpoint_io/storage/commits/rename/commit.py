@@ -34,6 +34,7 @@ from ...interface import Guard
 from ..found import FoundKind, FoundSave
 from ..interface import CommitFailed, CommitRequest
 from ..quarantined import QUARANTINED, beyond_limit
+from .delete import delete_checkpoint
 from .scan import inspect
 from .untracked import is_untracked
 
@@ -156,7 +157,7 @@ def _move_away(final: Path, there: FoundSave, new: Manifest, guard: Guard) -> bo
     if not _rename(final, target):
         if save_id_in(final) != new.save:
             guard()
-            delete_tree(target)
+            delete_checkpoint(target, old_save.step)
         return False
     if not is_set_aside:
         mark_bad(target, there.why_replaced_by(new))
@@ -179,7 +180,8 @@ def _limit_quarantined(replaced: Path, guard: Guard) -> None:
     with suppress(OSError):
         write_atomic(replaced / QUARANTINED, b"")
         marks = replaced.parent.glob(f"iter_*.bad-*/{QUARANTINED}")
-        marked_at = {mark.parent: mark.stat().st_mtime_ns for mark in marks if bad_save(mark.parent.name)}
+        steps = {mark.parent: save.step for mark in marks if (save := bad_save(mark.parent.name))}
+        marked_at = {directory: (directory / QUARANTINED).stat().st_mtime_ns for directory in steps}
         for directory in beyond_limit(marked_at, replaced):
             guard()
-            delete_tree(directory)
+            delete_checkpoint(directory, steps[directory])

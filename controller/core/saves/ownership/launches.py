@@ -1,19 +1,18 @@
-"""Warns a launch that takes a finished training's model for its own, and finds out how a launch has ended.
+"""Keeps a launch from taking a finished training's model for its own, and finds out how a launch has ended.
 
-Other arguments alone prove nothing, because users extend a training or evaluate it later. So they are only logged. If
-the launch also has no step to run, it may be the next fold of a cross-validation with the first fold's model. An
-evaluation looks the same, so the launch is warned and not refused.
+Other arguments alone prove nothing, because users extend a training. So they are only logged. If an option has another
+value and the launch also has no step to run, it may be the next fold of a cross-validation, which would report the
+first fold's model. Only the ranks know whether a step is left, and can stop the script before it reports anything. So
+they get the names of those options, and refuse the launch (`worker_runtime/training/finished_training.py`).
 """
 
-from .....protocol.arguments import changed_names
+from .....protocol.arguments import changed_names, with_other_values
 from .....protocol.checkpoints import SaveId
 from .....protocol.config.given_sections import DEFAULT_LIMITS
 from .....protocol.control.script_requests import TrainingPhase
 from .....protocol.exit_codes import ExitCode
 from .....protocol.log_events.checkpoints import TrainingEvent
-from .....protocol.remarks import Topic
 from .....protocol.training import TrainingRecord
-from ...state import wording
 from ...state.job_state import JobState
 from ..tracking import extras
 
@@ -50,10 +49,6 @@ def on_phase(job: JobState, event: TrainingPhase) -> None:
         extras.adopt_last_step(job, function, event.step)
     if event.is_finished and event.step == first_step:
         script.idle_functions.add(function)
-    if _has_earlier_model(job):
-        _warn_of_earlier_model(job)
-    else:
-        job.training.remarks.pop(Topic.EARLIER_MODEL, None)
 
 
 def _note_setup(job: JobState) -> None:
@@ -73,20 +68,15 @@ def longest_setup_s(job: JobState) -> float:
     return job.training.record.longest_setup_s
 
 
-def _has_earlier_model(job: JobState) -> bool:
-    """Whether all trainings so far have only restored what a launch with other arguments has finished."""
-    script = job.script
-    is_idle = script.idle_functions.issuperset(script.first_steps)
-    return is_idle and script.phase.step > 0 and bool(script.changed_arguments)
-
-
-def _warn_of_earlier_model(job: JobState) -> None:
-    names = wording.listing(job.script.changed_arguments)
-    remark = f"the script has the earlier training's model, which was trained with other arguments ({names})"
-    job.training.remarks[Topic.EARLIER_MODEL] = remark
-    cause = f"no step is left after step {job.script.phase.step}"
-    fix = "if this launch is a new experiment, give it its own --save"
-    job.log(TrainingEvent(f"{cause}, so {remark}; {fix}", level="warning"))
+def other_options(job: JobState) -> tuple[str, ...]:
+    """Return the options whose other values forbid the current resilient function to end without a step."""
+    record = job.training.record
+    if record is None or not job.script.changed_arguments:
+        return ()
+    # This launch has trained, or a later function of the training may have steps left.
+    if any(saved.ours or saved.function > job.completed for saved in job.saves.records.values()):
+        return ()
+    return tuple(with_other_values(record.arguments, job.training.arguments))
 
 
 def has_run_no_step(job: JobState) -> bool:

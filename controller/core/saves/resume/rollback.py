@@ -49,7 +49,8 @@ def inherit(job: JobState, record: TrainingRecord, *, is_copy: bool) -> Training
 def _is_left_to_framework(job: JobState) -> bool:
     """Whether `ckpt_step` can only name a checkpoint that the framework has written, and will load by itself."""
     step = job.settings.ckpt_step
-    if step is None or STANDBY_SAVE not in job.script.asked:
+    is_listed = any(step in scan.framework_steps for scan in job.training.scans.values())
+    if step is None or not (is_listed or STANDBY_SAVE in job.script.asked):
         return False
     return all(record.step != step for record in usable_checkpoints(job))
 

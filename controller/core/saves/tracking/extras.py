@@ -7,6 +7,7 @@ Rules:
    extra checkpoint then serves only resumes, and gets a second mark (`checkpoint_io/format/marks.py`).
 3. A step is not written twice, so an extra checkpoint may come to stand for one that the script asks for. It is then
    *adopted* as a regular one, and loses its marks at the end of the job.
+4. The checkpoint of `perdure reload` has no mark, but displaces no regular one either, because a rollback may follow.
 
 A name of its own would show the kind without a mark. But frameworks and users' scripts look for `iter_N`, and would
 miss the job's newest work.
@@ -32,7 +33,17 @@ def with_marks(job: JobState, record: CheckpointRecord, order: CommitOrder) -> C
     return replace(order, extra_kind=record.kind.value, is_resume_only=is_left_to_script(job))
 
 
+def mark_if_for_reload(job: JobState, record: CheckpointRecord) -> None:
+    """Note whether a new checkpoint is that of a reload, and was not due anyway."""
+    interval = job.settings.save_interval
+    is_due = isinstance(interval, int) and record.step % interval == 0
+    is_at_reload = job.stop.renews and job.is_of_round(record.save) and record.step == job.stop.step
+    record.is_for_reload = is_at_reload and not is_due
+
+
 def displaces_regular(record: CheckpointRecord) -> bool:
+    if record.is_for_reload:
+        return False
     return not record.is_extra and (record.is_adopted or not record.is_marked_extra)
 
 

@@ -1,5 +1,6 @@
 """Drives a job through an operator's rollback."""
 
+from perdure.controller.core.state.operator import RequestPhase
 from perdure.controller.core.state.phase import JobPhase
 from perdure.protocol.control.operator_request import Action
 
@@ -15,9 +16,19 @@ def trained(steps=(10, 20, 30), **knobs):
 
 
 def ask(core, step):
-    """Ask for a rollback, and let the ranks find its checkpoint intact."""
+    """Ask for a rollback, and let the ranks find its checkpoint intact and save the present step."""
     core.ask(Action.ROLLBACK, step=step)
     core.reply(35, 35)
+    save_present(core)
+
+
+def save_present(core):
+    """Let the ranks save step 36, or the first free one after it, if the job asks for that."""
+    if core.state.operator.pending and core.state.operator.pending[0].phase is RequestPhase.AGREEING:
+        own = [record.step for record in core.state.saves.records.values() if record.ours]
+        step = max([35, core.state.round.resumed_step or 0, *own])
+        core.reply(step, step)
+        core.published(step + 1)
 
 
 def reenter(core):

@@ -7,14 +7,15 @@ from perdure.protocol.checkpoints import RESUME_CANDIDATES, SaveEvent, Tier
 from perdure.protocol.control.operator_request import Action
 from perdure.protocol.control.script_requests import FrameworkCheckpoint
 
+from ....mentions import Mentions
 from .failing import fail
-from .rollbacks import ask, come_back, next_attempt, roll_back, trained
+from .rollbacks import ask, come_back, next_attempt, roll_back, save_present, trained
 
 
 def test_no_later_round_or_attempt_returns_to_the_abandoned_steps():
     core = trained()
     roll_back(core, 10)
-    assert core.outcome() == "the steps after 10 are abandoned, and round 1 resumes from step 10"
+    assert core.outcome() == Mentions("after 10 are abandoned", "round 1 resumes from step 10", "step 36 is saved")
     assert next_attempt(core).resumed == (10, "durable")
     core.restart()
     assert core.resumed == (10, "durable")
@@ -74,6 +75,7 @@ def test_a_request_during_a_recovery_waits_for_the_next_round_to_verify_its_chec
     core.settle()
     assert core.resumed == (30, "durable")
     core.reply(35, 35)
+    save_present(core)
     come_back(core)
     assert (core.index, core.resumed) == (2, (10, "durable"))
 
@@ -89,6 +91,7 @@ def test_a_checkpoint_that_the_ledger_has_forgotten_is_searched_while_the_ranks_
     assert core.orders("n1").search is None
     if is_found:
         core.reply(35, 35)
+        save_present(core)
         come_back(core)
         assert core.resumed == (1, "durable")
     else:
@@ -150,6 +153,7 @@ def test_an_earlier_request_for_a_checkpoint_finishes_first():
     assert core.phase is JobPhase.RUNNING
     core.published(36)
     core.reply(36, 36)
+    save_present(core)
     assert (core.outcome(0), core.phase) == (
         "step 36 is committed in /old, and is exempt from most_recent_k",
         JobPhase.PLANNING,
@@ -186,7 +190,7 @@ def test_a_rollback_to_a_former_directory_takes_effect_with_a_checkpoint_in_the_
     assert (core.resumed, core.outcome(), core.orders("n0").training.rollbacks) == ((10, "durable"), None, ())
     assert core.order("n0").orders.order.saves
     core.published(11)
-    assert core.outcome().endswith("from step 10; step 11 is committed in /new")
+    assert core.outcome() == Mentions("from step 10", "step 11 is committed in /new")
     assert [each.step for each in core.orders("n0").training.rollbacks] == [10]
 
 
@@ -219,6 +223,7 @@ def test_a_commit_of_the_requested_step_finishes_first():
     assert core.phase is JobPhase.RUNNING
     core.report_saves("n0", core.save_report(save, SaveEvent.COMMITTED, Tier.DURABLE))
     core.reply(35, 35)
+    save_present(core)
     come_back(core)
     assert core.resume().save == save
 
@@ -244,7 +249,7 @@ def test_an_abandoned_checkpoint_is_not_missing_in_the_summary():
     roll_back(core, 10)
     core.published(15)
     tally = core.state.saves.tallies[Tier.DURABLE]
-    assert (tally.missing_last_step, tally.saved_count, tally.tried_count) == (None, 4, 4)
+    assert (tally.missing_last_step, tally.saved_count, tally.tried_count) == (None, 5, 5)
 
 
 def test_a_later_attempt_does_not_recommend_the_abandoned_step():
@@ -252,7 +257,7 @@ def test_a_later_attempt_does_not_recommend_the_abandoned_step():
     roll_back(core, 10)
     core.published(15)
     lines = next_attempt(core).logged("older_branch")
-    assert lines == ["resuming from step 15, not step 30, which a rollback has abandoned"]
+    assert lines == ["resuming from step 15, not step 36, which a rollback has abandoned"]
 
 
 def test_a_scan_that_never_ends_fails_the_command_but_not_the_job():
@@ -263,3 +268,51 @@ def test_a_scan_that_never_ends_fails_the_command_but_not_the_job():
     assert core.outcome().startswith("ERROR")
     assert "save_timeout" in core.outcome()
     assert core.phase is JobPhase.RUNNING
+
+
+def test_retention_takes_neither_the_present_step_nor_the_target():
+    core = trained(steps=(10,), most_recent_k=1)
+    core.ask(Action.ROLLBACK, step=10)
+    core.reply(35, 35)
+    core.reply(35, 35)
+    present = core.written(36, Tier.DURABLE)
+    assert (core.phase, core.orders("n0").commit[0].keeps) == (JobPhase.RUNNING, True)
+    core.report_saves("n0", core.save_report(present, SaveEvent.COMMITTED, Tier.DURABLE))
+    come_back(core)
+    assert (core.resumed, core.pruned("n0", Tier.DURABLE)) == ((10, "durable"), [])
+    for step in (20, 30, 36, 40, 50):
+        core.published(step)
+    assert core.state.saves.records[present].durable_is_good
+
+
+def test_a_failed_save_of_the_present_step_calls_the_rollback_off():
+    core = trained()
+    core.ask(Action.ROLLBACK, step=10)
+    core.reply(35, 35)
+    core.reply(35, 35)
+    fail(core, 36)
+    assert core.outcome() == Mentions("ERROR", "ENOSPC", "--ckpt-step 10")
+    assert (core.phase, core.state.training.rollbacks) == (JobPhase.RUNNING, ())
+
+
+def test_a_job_that_keeps_failing_before_its_next_step_still_goes_back():
+    core = trained()
+    core.ask(Action.ROLLBACK, step=10)
+    core.reply(35, 35)
+    core.reply(35, 35)
+    core.restart()
+    core.reply(30, 30)
+    core.fault("n1/0")
+    core.gate(*core.seats)
+    core.enter(*core.seats)
+    come_back(core)
+    assert core.resumed == (10, "durable")
+
+
+def test_the_checkpoint_of_a_reload_does_not_displace_the_target():
+    core = trained(steps=(10, 20), most_recent_k=2, save_interval=10)
+    core.ask(Action.RELOAD)
+    for slot in core.seats:
+        core.passed(slot, 25)
+    core.published(core.state.stop.step)
+    assert core.pruned("n0", Tier.DURABLE) == []

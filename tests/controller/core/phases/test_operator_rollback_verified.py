@@ -42,10 +42,10 @@ def test_a_failure_before_the_first_step_undoes_the_rollback(error):
     ask(core, 10)
     reenter(core)
     assert core.outcome() is None
-    assert next_attempt(core).resumed == (30, "durable")
+    assert next_attempt(core).resumed == (36, "durable")
     core.again(error=error)
     assert core.outcome().startswith("ERROR the round that resumed from step 10 has failed")
-    assert core.resumed == next_attempt(core).resumed == (30, "durable")
+    assert core.resumed == next_attempt(core).resumed == (36, "durable")
     core.published(40)
     assert core.orders("n0").training.rollbacks == ()
 
@@ -55,9 +55,10 @@ def test_an_undone_rollback_returns_to_the_branch_of_the_one_before():
     roll_back(core, 10)
     core.published(15)
     ask(core, 30)
+    present = max(core.state.saves.records, key=lambda save: (save.attempt_id, save.step))
     reenter(core)
     core.again(error="RestoreError")
-    assert core.resumed == next_attempt(core).resumed == (15, "durable")
+    assert core.resume().save == next_attempt(core).resume().save == present
 
 
 def test_a_rollback_whose_checkpoint_is_lost_is_undone():
@@ -67,7 +68,7 @@ def test_a_rollback_whose_checkpoint_is_lost_is_undone():
     core.bad(base, Tier.DURABLE)
     reenter(core)
     assert core.outcome().startswith("ERROR the checkpoint of step 20 is damaged or out of reach")
-    assert core.resumed == (30, "durable")
+    assert core.resumed == (36, "durable")
 
 
 def test_a_killed_rank_does_not_undo_the_rollback():
@@ -82,8 +83,13 @@ def test_a_killed_rank_does_not_undo_the_rollback():
 
 def test_a_late_commit_deletes_nothing_while_the_rollback_can_be_undone():
     core = trained(most_recent_k=3)
+    core.ask(Action.ROLLBACK, step=20)
+    core.reply(35, 35)
+    core.reply(35, 35)
+    present = core.written(36, Tier.DURABLE)
     late = core.written(40, Tier.DURABLE)
-    ask(core, 20)
+    core.report_saves("n0", core.found(0, save=present))
+    assert core.phase is JobPhase.PLANNING
     core.report_saves("n0", core.found(0, save=late))
     assert core.pruned("n0", Tier.DURABLE) == []
 

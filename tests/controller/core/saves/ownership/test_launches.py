@@ -1,9 +1,8 @@
-"""A launch that runs no step is warned if the training's last checkpoint was saved with other arguments."""
+"""The ranks learn which options have other values than at the training's last checkpoint, until the launch trains."""
 
 import pytest
 
 from perdure.protocol.control.script_requests import TrainingPhase
-from perdure.protocol.remarks import Topic
 
 from .....mentions import Mentions
 from ..chains import FINISHED, Element
@@ -23,21 +22,17 @@ def trained():
     return launched(None, "--fold 0 --lr 1", 0, 20).complete().record
 
 
-def test_other_arguments_are_named_before_the_rest_of_the_script_and_at_the_end(trained):
+def test_the_ranks_get_the_options_with_other_values(trained):
     for _ in range(2):  # such a launch does not take over the record
-        core = launched(trained, "--fold 1 --lr 1 --evaluate", 20, 20)
-        assert core.warnings == [Mentions("earlier training's model", "(--evaluate, --fold)", "--save")]
-        assert core.complete().ending == (0, Mentions("no step ran"))
-        assert core.finished.remarks == {Topic.EARLIER_MODEL: Mentions("(--evaluate, --fold)")}
+        core = Element("", trained, "--fold 1 --lr 1 --evaluate").open()
+        assert core.order("n0").other_options == ("--fold",)
         trained = core.record
 
 
-def test_equal_or_unknown_arguments_and_an_untrained_model_get_no_warning(trained):
-    for core in (
-        launched(trained, "--lr 1 --fold 0", 20, 20),
-        launched(FINISHED, "--fold 1", 20, 20),
-        launched(trained, "--fold 1", 0, 0),
-    ):
+def test_equal_added_missing_and_unknown_options_are_no_obstacle(trained):
+    for stored, arguments in ((trained, "--lr 1 --fold 0"), (trained, "--lr 1 --evaluate"), (FINISHED, "--fold 1")):
+        core = launched(stored, arguments, 20, 20)
+        assert core.order("n0").other_options == ()
         assert core.complete().ending == (0, Mentions("no step ran"))
         assert (core.warnings, core.finished.remarks) == ([], {})
 
@@ -52,24 +47,23 @@ def test_a_launch_that_trains_takes_over_the_record(trained):
 def test_a_training_that_was_killed_after_its_last_checkpoint_counts_too():
     killed = Element("", None, "--fold 0").open()
     killed.published(20)
-    assert launched(killed.record, "--fold 1", 20, 20).warnings == [Mentions("--fold")]
+    assert Element("", killed.record, "--fold 1").open().order("n0").other_options == ("--fold",)
 
 
-def test_a_restart_after_the_jobs_own_last_step_gets_no_warning(trained):
+def test_a_restart_after_the_jobs_own_last_step_is_not_refused(trained):
     core = launched(trained, "--fold 1", 10, 20)
     core.restart()
-    core.do(TrainingPhase(1, False, 20))
-    core.do(TrainingPhase(1, True, 20))
-    assert core.complete().ending == (0, "completed")
-    assert (core.warnings, core.finished.remarks) == ([], {})
+    assert core.order("n0").other_options == ()
 
 
-def test_a_later_phase_that_trains_withdraws_the_remark(trained):
-    core = launched(trained, "--fold 1", 20, 20)
+def test_only_the_last_function_that_has_checkpoints_is_refused(trained):
+    core = Element("", trained, "--fold 1")
+    core.stock["n0"] = [
+        core.found(step, trained.attempt_ids[-1], function=index) for index, step in enumerate((20, 30))
+    ]
+    assert core.open().order("n0").other_options == ()
     core.next_function()
-    core.do(TrainingPhase(1, False, 0))
-    core.do(TrainingPhase(1, True, 5))
-    assert core.state.training.remarks == {}
+    assert core.order("n0").other_options == ("--fold",)
 
 
 @pytest.mark.parametrize("phase", [TrainingPhase(0, False, 0), TrainingPhase(0, True, -1, may_be_training=True)])
