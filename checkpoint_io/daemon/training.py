@@ -47,7 +47,8 @@ def scan_home(begin: Begin) -> TrainingScan:
         return _empty_scan(begin)
     home = location_of(begin.home)
     scan = replace(_empty_scan(begin), home=begin.home, directory=training_file.real_path(home))
-    scan = replace(scan, has_framework_checkpoint=training_file.lists_framework_checkpoints(home))
+    steps = training_file.newest_framework_steps(home)
+    scan = replace(scan, has_framework_checkpoint=bool(steps), framework_steps=steps)
     try:
         file = read_training(home / IN_HOME)
     except BadFormat as error:

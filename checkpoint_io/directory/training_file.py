@@ -142,14 +142,19 @@ def has_checkpoints(home: Location) -> bool:
 
 def lists_framework_checkpoints(home: Location) -> bool:
     """Whether `home` lists a checkpoint that a framework has committed at the fallback level."""
+    return bool(newest_framework_steps(home))
+
+
+def newest_framework_steps(home: Location) -> tuple[int, ...]:
+    """Return the step of the newest such checkpoint of each training in `home`."""
     directory = storage(home).mounted_path()
     if directory is None:
-        return False
-    for path in directory.glob(RECORD.format("*")):
-        with suppress(OSError, ValueError, KeyError, TypeError):  # the ranks report a record that cannot be read
-            if json.loads(storage(path).read_limited())["checkpoints"]:
-                return True
-    return False
+        return ()
+    steps: list[int] = []
+    for path in sorted(directory.glob(RECORD.format("*"))):
+        with suppress(OSError, ValueError, LookupError, TypeError):  # the ranks report a record that cannot be read
+            steps.append(int(json.loads(storage(path).read_limited())["checkpoints"][-1]["step"]))
+    return tuple(steps)
 
 
 def is_copy(home: Location, record: TrainingRecord) -> bool:

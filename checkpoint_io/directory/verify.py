@@ -121,7 +121,9 @@ def _verify_directory(directory: Location, manifest: Manifest, first: list[Sidec
         common += [(name, digest_of(content).hex()) for name, content in extra.items()]
     except (OSError, BadFormat) as error:
         problems.append(str(error))
-    for name, wanted in ((DCP_METADATA, manifest.metadata), (MCORE_METADATA, digest_of(MCORE).hex()), *common):
+    if step is not None or common:  # the drop-in `save` leaves a script's own file of this name in place
+        common.insert(0, (MCORE_METADATA, digest_of(MCORE).hex()))
+    for name, wanted in ((DCP_METADATA, manifest.metadata), *common):
         try:
             if digest_of(read_commit_file(directory, name, manifest)).hex() != wanted:
                 problems.append(f"{name} is corrupt: its digest differs")

@@ -8,6 +8,7 @@
         iter_0000100.unreadable-<attempt>-<round>/      could not be read, and was replaced by that round; never deleted
         standby_0000150.<attempt>-<round>/              committed outside the tracker; see `rename/untracked.py`
         standby_0000150.saving-<attempt>-<round>/       the same, while it is being written
+        files_from_iter_0000050/                        what the user had put into a checkpoint that is deleted
         .skipped-iter_0000100                         a job has started without that checkpoint, which it could not read
         latest_checkpointed_iteration.txt
         MOVED                                         see `directory/training_file.py`
@@ -79,6 +80,10 @@ def unreadable_name(successor: SaveId) -> str:
 
 def skipped_name(step: int) -> str:
     return f".skipped-{committed_name(step)}"
+
+
+def users_files_name(step: int) -> str:
+    return f"files_from_{committed_name(step)}"
 
 
 def save_key(save: SaveId) -> str:

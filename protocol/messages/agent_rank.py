@@ -283,6 +283,8 @@ class Enter(msgspec.Struct, frozen=True, tag="enter", omit_defaults=True):
     store_secret: str = ""
     longest_setup_s: float = 0.0
     """See `TrainingRecord`."""
+    other_options: tuple[str, ...] = ()
+    """See `Directive`."""
     is_elastic: bool = False
     first_round: int = 0
     first_attempt_id: int = msgspec.field(default=0, name="first_epoch")

@@ -530,6 +530,8 @@ class Directive(msgspec.Struct, frozen=True, tag="directive", omit_defaults=True
     """The optional parts that were switched off before this round."""
     longest_setup_s: float = 0.0
     """See `TrainingRecord`."""
+    other_options: tuple[str, ...] = ()
+    """The script's options whose values differ from those with which the checkpoints were saved."""
     first_step_s: float = 0.0
     """If not 0, the round's first step has ended in a deadlock before, and gets this time on top of `soft_timeout`."""
     is_elastic: bool = False

@@ -198,6 +198,7 @@ def _with_running_orders(directive: Directive, job: JobState, round: RoundState)
         parts_off=job.parts.off_in(round.index),
         interval_is_off=_is_interval_off(job),
         longest_setup_s=launches.longest_setup_s(job),
+        other_options=launches.other_options(job),
         first_step_s=first_step.limit_s(job),
         is_elastic=_is_elastic(job),
         inquiry=round.stall.inquiry,

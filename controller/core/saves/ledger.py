@@ -178,6 +178,7 @@ def _new_record(job: JobState, report: SaveReport) -> CheckpointRecord:
     record = CheckpointRecord(save, world_size, ours, seen=round is not None, function=function)
     standbys.mark(job, record)
     untracked.mark(job, record, report)
+    extras.mark_if_for_reload(job, record)
     for tier, on_tier in record.on.items():
         # A late report must not revive a checkpoint whose record has been forgotten.
         if record_limits.was_deleted(job, save, tier):
@@ -574,10 +575,10 @@ def _committed_among(records: list[CheckpointRecord]) -> CheckpointRecord | None
 
 
 def _mark_if_asked_to_keep(job: JobState, record: CheckpointRecord) -> None:
-    """Exempt the first checkpoint from retention that fulfils a `perdure checkpoint --keep`."""
+    """Exempt the first checkpoint from retention that fulfils a `perdure checkpoint --keep` or a rollback."""
     save = record.save
     for pending in job.operator.pending:
-        if not pending.request.keeps or pending.phase is not RequestPhase.SAVING or pending.kept is not None:
+        if not pending.keeps or pending.phase is not RequestPhase.SAVING or pending.kept is not None:
             continue
         first = pending.first_save
         if (save.attempt_id, save.round) == (first.attempt_id, first.round) and save.step >= first.step:

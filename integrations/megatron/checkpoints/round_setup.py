@@ -26,6 +26,7 @@ from ....protocol.host.paths import absolute_path, is_same_directory
 from ....protocol.patching.patches import Patches
 from ....worker_runtime import Round
 from ....worker_runtime.training.boundary.files import is_url
+from ....worker_runtime.training.finished_training import refuse_other_options
 from ....worker_runtime.training.runtime_notes import cycle_of, report_training_phase, risk_of
 from ..commands import OWN_ROLLBACK, declare_limits
 from ..protocols import CheckpointOptions, TrainContext
@@ -68,6 +69,8 @@ class RoundCheckpoints:
     def finish_load(self) -> None:
         """Call this once Megatron has set up the model and the optimizer."""
         self.load.finish()
+        if not self.load.is_step_chosen_by_user:
+            refuse_other_options(self._round, self.load.finished_step())
         warn_of_unloadable_state(self._round, self._framework.config.model)  # Bridge has now applied `mixed_precision`
         risk_of(self._round).note_blocking_features(blocking_features(self._framework.config.model))
         chosen = self.load.chosen

@@ -5,6 +5,7 @@ The reference is the same script without perdure's launcher.
 
 import json
 import os
+import re
 import shutil
 import sys
 from itertools import chain
@@ -98,9 +99,12 @@ def test_an_operators_commands_change_no_bit(script, framework):
     (run.work / "release-8").touch()
     wait_in(16)
     job.wait_for(lambda: steps_in(root) == [kept, 14], "the retention")
-    ask(job, "rollback", kept)
+    command = begin(job, "rollback", kept)
+    job.wait_for(lambda: (core := core_of(job)) and core.state.round.orders.order.step >= 16, "the order")
+    (run.work / "release-16").touch()
+    present = int(re.search(r"step (\d+) is saved", outcome(command))[1])
     assert job.wait_end(DEADLINE_S) == 0, job.output()[-9000:]
-    assert (run.first_steps(), steps_in(root)) == ([1, kept + 1], [kept, 20])
+    assert (run.first_steps(), steps_in(root)) == ([1, kept + 1], [kept, present, 20])
     assert run.digests() == run.run_alone()
 
 

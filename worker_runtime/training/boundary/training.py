@@ -35,6 +35,7 @@ from ...resume_check.check import current_check
 from ...resume_check.records import native_id
 from ..checkpointer import checkpointer_of
 from ..data.histories import LoaderHistories, patch_dataloader
+from ..finished_training import refuse_other_options
 from ..job_requests import declare_own_checkpoints, refuse_script, report_detail
 from ..runtime_notes import ResizingState, note_training, refusal_in, report_last_step, report_training_phase
 from ..state.random_state import preserved_random
@@ -111,6 +112,7 @@ class FrameworkRound:
         self.round = round
         self.patches = Patches()
         self.phases = TrainingPhases(round)
+        self._first_step = 0
         self.native = NativeCheckpoints(round, call)
         self.save_hooks = SaveHooks(round)
         self.patches.callback(self.save_hooks.close)
@@ -304,6 +306,7 @@ class FrameworkRound:
         self.round.keep_initial_random()
         self.step = finished_steps()
         self._stored_step = self.step
+        self._first_step = self.step
         self.native.begin_steps(self.step, is_restored=self.resumes)
         self.round.resumed_after(self.step)
         self._cycle.begin(self.step, self._restored_checkpoint())
@@ -403,6 +406,8 @@ class FrameworkRound:
         is_stop: the trainer has left its loop for a stop, so the next launch continues.
         """
         self.step = step
+        if not is_stop:
+            self._refuse_if_idle()
         self.save_hooks.close()
         self._cycle.end_step(step, self, cast("StepSource", source), is_last=True)  # does not use the source
         if source is not None and self.has_directory and step != self._stored_step:
@@ -423,9 +428,14 @@ class FrameworkRound:
         """Report that the training has no step left. A second call does nothing."""
         if not self._is_under_way:
             return
+        self._refuse_if_idle()
         self._is_under_way = False
         self._cycle.finish()
         self.report_phase(has_ended=True, step=self.step)
+
+    def _refuse_if_idle(self) -> None:
+        if self.step == self._first_step:
+            refuse_other_options(self.round, self.step)
 
     # ---- for the cycle; see `DeclaredLoop` --------------------------------------------------------------------
 

@@ -135,6 +135,11 @@ class CheckpointLoad:
             return -1
         return self.chosen.step
 
+    @property
+    def is_step_chosen_by_user(self) -> bool:
+        """Whether Megatron's own `ckpt_step` names the resumed checkpoint."""
+        return self.chosen is not None and self._users.get("ckpt_step") == self.chosen.step
+
     def is_final_step_in_save(self) -> bool:
         """Whether nothing is left to train, and `save` already has the resumed step. This is a collective call."""
         return self.finished_step() >= 0 and from_rank_zero(lambda: self._has_twin_in_save)
