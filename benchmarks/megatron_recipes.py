@@ -1,6 +1,8 @@
-"""Counts how many of Megatron Bridge's pretraining recipes for 32 or more GPUs get standby checkpoints.
+"""Counts how many of Megatron Bridge's recipes get perdure's writer and standby checkpoints with default settings.
 
     tests/stubcuda/run build/cuda/bin/python benchmarks/megatron_recipes.py
+
+For Bridge 0.6, which NVIDIA's container has, put `PYTHONPATH=build/packages/cuda/bridge-0.6` before that command.
 
 Each recipe is built by Bridge's own function, and judged by the functions that judge a job's options. No recipe is
 trained, and a generic GPT stands in for each configuration on the Hugging Face Hub. So the counts are upper limits.
@@ -8,8 +10,10 @@ Bridge's `perf_recipes` are benchmarks that save nothing, so they get a director
 """
 
 import logging
+import os
 import re
 import sys
+from collections import Counter
 from collections.abc import Iterator
 from importlib import import_module
 from pathlib import Path
@@ -22,7 +26,6 @@ from perdure.tests.integrations.megatron import bridge_imports
 
 RECIPES = "megatron.bridge.recipes"
 PERF_RECIPES = "megatron.bridge.perf_recipes"
-MIN_GPUS = 32
 LAYERS = {"deepseek_v4_flash": 43, "deepseek": 61, "kimi_k2": 61, "glm5": 78}
 """The depth of the models whose recipes check it against their pipeline's layout."""
 UNSEEN = """
@@ -30,14 +33,13 @@ These are upper limits. Without the built model, this script cannot see the opti
 module's extra state, weights that a checkpoint converts, or shared weights that ranks split differently."""
 
 
-def large_recipes(package: str) -> Iterator[tuple[str, str]]:
-    """Yield the module and the name of each recipe. Its name says how many GPUs it is for."""
+def recipes_in(package: str) -> Iterator[tuple[str, str]]:
+    """Yield the module and the name of each recipe. Unlike a helper's, its name has a number of GPUs."""
     root = Path(sys.modules[package].__path__[0])
     for path in sorted(root.rglob("*.py")):
         module = ".".join([package, *path.relative_to(root).with_suffix("").parts])
-        for name, gpus in re.findall(r"^def ([a-z]\w*_pretrain_(\d+)gpu\w*_config)\(", path.read_text(), re.MULTILINE):
-            if int(gpus) >= MIN_GPUS:
-                yield module, name
+        for name in re.findall(r"^def ([a-z]\w*_\d+gpu\w*_config)\(", path.read_text(), re.MULTILINE):
+            yield module, name
 
 
 def build(module: str, name: str) -> Any:
@@ -60,14 +62,12 @@ class Verdict(NamedTuple):
     writer: str | None
     untested_writer: str | None
     default_standbys: str | None
-    requested_standbys: str | None
 
 
 TITLES = Verdict(
     writer="perdure's writer by default",
     untested_writer="perdure's writer with --megatron-untested",
     default_standbys="Standby checkpoints by default",
-    requested_standbys="Standby checkpoints with the README's line",
 )
 
 
@@ -84,16 +84,16 @@ def judge(config: Any) -> Verdict:
         untested_writer = "delayed scaling"
     writer = untested_writer or uncovered_field(config)
     if writer is None:
-        return Verdict(None, None, None, None)
+        return Verdict(None, None, None)
     support = _standby_support(config, None)
     by_default = support.obstacle
     if support.needs_request:
         by_default = "they need --standby-interval"
-    return Verdict(writer, untested_writer, by_default, support.obstacle)
+    return Verdict(writer, untested_writer, by_default)
 
 
 def judge_package(package: str) -> Iterator[Verdict]:
-    for module, name in large_recipes(package):
+    for module, name in recipes_in(package):
         try:
             config = build(module, name)
         except Exception as error:
@@ -108,12 +108,16 @@ def judge_package(package: str) -> Iterator[Verdict]:
 
 
 def main() -> None:
+    os.environ["HF_HUB_OFFLINE"] = "1"
     logging.disable(logging.WARNING)
     bridge_imports.enter_package(PERF_RECIPES)
-    verdicts = [*judge_package(RECIPES), *judge_package(PERF_RECIPES)]
-    print()
-    for title, reasons in zip(TITLES, zip(*verdicts, strict=True), strict=True):
-        print(f"{title}: {reasons.count(None)} of {len(verdicts)} recipes")
+    by_package = {package: list(judge_package(package)) for package in (RECIPES, PERF_RECIPES)}
+    for package, verdicts in by_package.items():
+        print(f"\n{package}")
+        for title, reasons in zip(TITLES, zip(*verdicts, strict=True), strict=True):
+            print(f"{title}: {reasons.count(None)} of {len(verdicts)} recipes")
+        for reason, count in Counter(filter(None, (verdict.default_standbys for verdict in verdicts))).most_common():
+            print(f"    {count} have none: {reason}")
     print(UNSEEN)
 
 

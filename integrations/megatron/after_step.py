@@ -88,8 +88,14 @@ class AfterStep:
                 checkpoints.writer.protect_step(is_last=is_last)
             return exits
 
-        # 7. With Megatron's writer, the `SaveRecord` decides about a save that has failed. At an exit, wait for the
-        #    pending saves, and keep a failed step in the local tier, or else repeat its save. Otherwise retry if due.
+        # 7. With Megatron's writer, save the whole state too if the job's own checkpoints lack a part of it.
+        if not is_last:
+            needs_step = exits or self.progress.must_save
+            has_standbys = checkpoints.standbys.is_on
+            checkpoints.whole.save_if_due(self._save_now, loop, is_requested=needs_step, has_standbys=has_standbys)
+
+        # 8. The `SaveRecord` decides about a save that has failed. At an exit, wait for the pending saves, and keep a
+        #    failed step in the local tier, or else repeat its save. Otherwise retry if due.
         saves = checkpoints.saves
         if exits:
             saves.await_saves()
@@ -101,7 +107,7 @@ class AfterStep:
         if saves.record.take_retry(step):
             save_now()
 
-        # 8. Keep a standby or local checkpoint if one is due. Megatron saves the last step after its loop.
+        # 9. Keep a standby or local checkpoint if one is due. Megatron saves the last step after its loop.
         if not is_last:
             saves.note_boundary(step, save_now)
         checkpoints.standbys.protect_step(step, loop, is_last=is_last)

@@ -53,6 +53,7 @@ class Protection(msgspec.Struct, frozen=True, omit_defaults=True):
     blocking_features: The features whose kernels wait for other ranks outside NCCL's collectives. No abort releases
         such a kernel, so a rank that survives a fault may be unable to save.
     is_provisional: The automatic local interval, and that of the standby checkpoints with it, is still being measured.
+    lacks_state: The framework's periodic checkpoints lack a part of the state, so no round resumes from them.
     """
 
     replicas: ReplicaReach = ReplicaReach.NONE
@@ -65,6 +66,7 @@ class Protection(msgspec.Struct, frozen=True, omit_defaults=True):
     advice: str | None = None
     blocking_features: tuple[str, ...] = ()
     is_provisional: bool = False
+    lacks_state: bool = False
 
 
 class RiskReport(msgspec.Struct, frozen=True, tag="risk", omit_defaults=True):

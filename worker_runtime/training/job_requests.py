@@ -174,6 +174,11 @@ def report_added_checkpoint(step: int, path: str, *, seconds: float, nbytes: int
     _send_if_supervised(FrameworkCheckpoint(step, _round(), nbytes, seconds, free_space(path)))
 
 
+def report_partial_checkpoint(step: int, *, seconds: float, nbytes: int, is_last: bool) -> None:
+    """Like `report_checkpoint`, for one that lacks a part of the state. is_last: no step is left to train."""
+    _send_if_supervised(FrameworkCheckpoint(step, _round(), nbytes, seconds, lacks_state=True, is_last=is_last))
+
+
 def report_unfinished_checkpoint(step: int) -> None:
     """Report that a fault has interrupted the framework's save of `step`, so that the job counts it as missing."""
     _send_if_supervised(FrameworkCheckpoint(step, _round(), is_unfinished=True))

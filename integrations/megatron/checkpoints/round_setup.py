@@ -1,10 +1,10 @@
 """Connects the checkpoints of Bridge or Megatron-LM to the job. See docs/megatron.md#checkpoints.
 
-Each round has one object from each directory here:
+Each round has objects from each directory here:
 
     resume/             `CheckpointLoad` decides what Megatron loads
     perdure_writer/     `PerdureWriter` usually saves in Megatron's place
-    megatron_writer/    `MegatronSaves` commits what Megatron writes itself
+    megatron_writer/    `MegatronSaves` commits what Megatron writes itself, and `WholeCheckpoint` adds what it omits
     standbys/           `MegatronStandbys` then keeps standby checkpoints
 
 By default perdure's writer gets Megatron's directory as an optional `save`, so that it ends no job which Megatron's own
@@ -35,6 +35,7 @@ from ..training_fields import jobs_path
 from .fp8_pickles import ALLOW_PICKLES, is_refused_by_user
 from .framework import Framework
 from .megatron_writer.guarded_saves import MegatronSaves
+from .megatron_writer.whole_checkpoint import WholeCheckpoint, can_keep_whole
 from .origin import is_evaluation, omitted_state
 from .perdure_writer.writer import PerdureWriter, describe_delegation
 from .resume.check_notes import note_load
@@ -58,6 +59,7 @@ class RoundCheckpoints:
     saves: MegatronSaves
     writer: PerdureWriter | None
     standbys: MegatronStandbys
+    whole: WholeCheckpoint
 
     def connect(self, checkpointing: object, patches: Patches) -> None:
         """Guard the saves of Megatron's module `checkpointing`. When `patches` ends, so does the round's work."""
@@ -75,6 +77,7 @@ class RoundCheckpoints:
         risk_of(self._round).note_blocking_features(blocking_features(self._framework.config.model))
         chosen = self.load.chosen
         self.saves.note_load(chosen)
+        self.whole.note_load(chosen)
         if self._round.rank == 0:
             report_training_phase(has_ended=True, step=self.load.finished_step(), may_be_training=True)
         note_load(self._round, self._framework.step, self.load.own_checkpoint, self._framework.config)
@@ -231,12 +234,15 @@ class CallCheckpoints:
         elif not is_evaluation(framework.config):
             standbys.take_over(cause)
         _declare_limits(round, framework, has_writer=writer is not None, is_restart=is_restart)
-        if not has_local or has_automatic_local_interval(round):  # perdure's writer never omits a part of the state
+        if not can_keep_whole(checkpoint) and (not has_local or has_automatic_local_interval(round)):
             for part in omitted_state(checkpoint):
                 option = framework.option(f"save_{part}", value=False)
-                text = "no exact resume is possible, so a fault after the first save ends the job"
-                warn_of_failing_resumes(round, f"{option}: {text}; remove that option, or use local checkpoints")
-        return RoundCheckpoints(round, framework, load, saves, writer, standbys)
+                why = "perdure cannot add a whole checkpoint to a URL or to those of another manager"
+                text = f"a fault after the first save ends the job, because {why}"
+                warn_of_failing_resumes(round, f"{option}: {text}; remove that option")
+        return RoundCheckpoints(
+            round, framework, load, saves, writer, standbys, WholeCheckpoint(round, framework, saves)
+        )
 
     def _why_no_writer(self, round: Round, framework: Framework) -> str | None:
         if self._choice is WriterChoice.OTHER:

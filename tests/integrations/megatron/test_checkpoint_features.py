@@ -160,6 +160,11 @@ def test_muon_continues_on_fewer_ranks_as_in_plain_bridge(pretrain, plain):
     assert (resumed_from(job), results(job)) == ([0, 2], expected)
 
 
-def test_most_of_bridges_large_recipes_get_standby_checkpoints(plain):
+def test_most_of_bridges_recipes_get_standby_checkpoints(plain):
     output = plain({}, nproc=1, script="../../../benchmarks/megatron_recipes.py").output()
-    assert re.findall(r"(\d+) of 357 recipes", output) == ["81", "247", "83", "332"], output
+    counts = re.findall(r"Standby checkpoints by default: (\d+) of (\d+) recipes", output)
+    assert [int(kept) / int(built) > 0.95 for kept, built in counts] == [True, True], output[-2000:]
+    assert set(re.findall(r"have none: (.*)", output)) == {
+        "the recipe saves no checkpoints",
+        "they do not support ddp.use_megatron_fsdp = True",
+    }

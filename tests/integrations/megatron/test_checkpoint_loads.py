@@ -117,17 +117,6 @@ def test_a_load_that_ends_at_another_step_is_refused(pretrain, plain, tmp_path):
 
 
 @release
-def test_without_the_optimizer_only_local_checkpoints_resume(pretrain, undisturbed):
-    job = run(pretrain, options("dp", ("raise:0:6",), checkpoint={"save_optim": False}), 1, nproc=1, home="durable")
-    assert "step 4 was saved with checkpoint.save_optim=False" in job.reason()
-    assert lines(job, "a fault after the first save ends the job")
-    [line] = lines(job, "Bridge writes the checkpoints itself")
-    assert "checkpoint.save_optim = False" in line
-    job = run(pretrain, options("dp", ("raise:0:6",), train=SHORT, checkpoint={**LOCAL, "save_optim": False}), nproc=1)
-    assert (resumed_from(job), weights(job)) == ([0, 3], undisturbed(nproc=1, train=SHORT))
-
-
-@release
 @pytest.mark.parametrize("old", [False, True])
 def test_global_non_persistent_checkpoints_resume(pretrain, undisturbed, old):
     checkpoint = {"non_persistent_ckpt_type": "global", "non_persistent_save_interval": 3, "load": None}

@@ -35,7 +35,8 @@ NEXT_JOB = Origin(attempt="2/0")
 def take_over(monkeypatch, blocks, *, callback=None, save="/save", **given):
     """Return whether a round keeps standby checkpoints, its warnings, and its advice for `AT_RISK`."""
     checkpoint = dict.fromkeys(("non_persistent_local_ckpt_dir", "non_persistent_save_interval", "replication"))
-    checkpoint |= {"save": "/save", "load": "/save", "save_interval": 500} | blocks.get("checkpoint", {})
+    checkpoint |= {"save": "/save", "load": "/save", "save_interval": 500, "save_optim": True, "save_rng": True}
+    checkpoint |= blocks.get("checkpoint", {})
     blocks = blocks | {"checkpoint": checkpoint}
     config = SimpleNamespace(**{name: SimpleNamespace(**fields) for name, fields in blocks.items()})
     warnings = []
@@ -125,6 +126,13 @@ def test_any_other_change_of_the_tracker_outdates_it(tmp_path, saved, step, atte
     track(tmp_path, step, attempt)
     os.utime(tmp_path / TRACKER, (1, 1))
     assert why_outdated(saved, NEXT_JOB, tmp_path) == Mentions(TRACKER, "changed")
+
+
+@pytest.mark.parametrize(("recipe", "why"), [("", None), ("other", Mentions("changed"))])
+def test_it_outlives_the_trainings_checkpoints_that_lack_state(tmp_path, saved, recipe, why):
+    track(tmp_path, 16)
+    (tmp_path / committed_name(16) / ORIGIN_FILE).write_text(Origin(lacks=("optim",), recipe=recipe).to_json())
+    assert why_outdated(saved, NEXT_JOB, tmp_path) == why
 
 
 def test_other_options_and_another_experiment_do_not_use_it(tmp_path, saved):

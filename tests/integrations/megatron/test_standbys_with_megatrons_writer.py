@@ -87,6 +87,14 @@ def test_only_a_checkpoint_creates_the_save_of_a_fine_tuning(pretrain, plain, wr
 
 
 @release
+def test_a_fine_tuning_that_cannot_use_its_only_checkpoint_never_starts_from_random_weights(pretrain, plain):
+    first = {"pretrained_checkpoint": base_model(plain, old=False), "load": None}
+    run(pretrain, options("dp", ("raise:0:2",), checkpoint=first | RARE), code=None, nproc=1, max_iterations=1)
+    job = run(pretrain, options(checkpoint=RARE), code=1, nproc=2)
+    assert job.reason() == Mentions("only a standby checkpoint", first["pretrained_checkpoint"])
+
+
+@release
 def test_they_need_no_setting_also_with_the_launchers_directory(pretrain, tmp_path):
     given = options("dp", ("kill:0:2",), train={"train_iters": 3}, checkpoint=RARE)
     job = run(pretrain, given, nproc=1, save=tmp_path / "launchers")

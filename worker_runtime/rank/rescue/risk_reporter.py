@@ -105,10 +105,14 @@ class RiskReporter:
         self._report()
 
     @RISK_REPORT.tolerant()
-    def note_own_checkpoints(self, cause: str, *, steps: int | None = None, has_local_tier: bool = False) -> None:
+    def note_own_checkpoints(
+        self, cause: str, *, steps: int | None = None, has_local_tier: bool = False, lacks_state: bool = False
+    ) -> None:
         """Note that a framework writes the checkpoints, which leaves nothing to measure. steps: their interval."""
         self.has_own_checkpoints = True
-        self._framework_protection = Protection(durable_steps=steps, has_local_tier=has_local_tier)
+        self._framework_protection = Protection(
+            durable_steps=steps, has_local_tier=has_local_tier, lacks_state=lacks_state
+        )
         if self._rank == 0:
             self._gaps[Gap.OWN_CHECKPOINTS] = cause
             self._report()  # the advice may have changed, even if the cause has not
@@ -299,7 +303,7 @@ class RiskReporter:
             return frameworks
         if measured is None:
             return None
-        return replace(measured, durable_steps=frameworks.durable_steps)
+        return replace(measured, durable_steps=frameworks.durable_steps, lacks_state=frameworks.lacks_state)
 
     def _why_unmarked(self) -> str | None:
         if not self._is_hand_written and self._is_rescue_off:

@@ -60,12 +60,16 @@ def on_checkpoint(job: JobState, event: FrameworkCheckpoint) -> None:
         return
     # Without a duration, the framework has only loaded the checkpoint.
     if event.seconds is not None:
-        outcomes.note_stored(job, save)
         framework_failures.note_committed(job, save)
         launches.note_saved(job)
-        untracked.drop_superseded(job, save)
         job.saves.tallies[Tier.DURABLE].note(function, event.step, tried=True, saved=True)
-        lead_time.note_stored(job, event.seconds)
+        if event.lacks_state and not event.is_last:  # no round can resume from it, and a stop takes longer than it did
+            _log_commit(job, save, event, event.seconds)
+            return
+        outcomes.note_stored(job, save)
+        if not event.lacks_state:
+            untracked.drop_superseded(job, save)
+            lead_time.note_stored(job, event.seconds)
         if event.round == job.round.index:
             script.framework_size = job.round.size
     if (script.framework_function, script.framework_step) == (function, event.step):
@@ -75,16 +79,21 @@ def on_checkpoint(job: JobState, event: FrameworkCheckpoint) -> None:
         text = f"the framework's newest usable checkpoint is of step {event.step}"
         job.log(FrameworkCheckpointEvent(text, step=event.step))
         return
+    _log_commit(job, save, event, event.seconds)
+
+
+def _log_commit(job: JobState, save: SaveId, event: FrameworkCheckpoint, seconds: float) -> None:
+    part = " without the whole state" if event.lacks_state else ""
     amount = f"{size(event.nbytes)}; " if event.nbytes else ""
     job.log(
         CheckpointEvent(
-            f"{save} is committed, written by the framework: {amount}took {event.seconds:.2f} s",
+            f"{save} is committed, written by the framework{part}: {amount}took {seconds:.2f} s",
             step=event.step,
             save_round=event.round,
             ranks=job.round.size,
             nbytes=event.nbytes,
             local_s=None,
-            durable_s=event.seconds,
+            durable_s=seconds,
             digest="",
         )
     )

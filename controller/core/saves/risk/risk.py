@@ -269,6 +269,8 @@ def _interval(job: JobState, facts: RoundRisk, protection: Protection, tier: Tie
         steps = protection.local_steps
     if isinstance(setting, int):
         steps = setting
+    if tier is Tier.DURABLE and protection.lacks_state:
+        return None
     if steps is None or tier in job.speeds.failing:
         return None
     saved_count, longest = facts.intervals.get(tier, (0, 0))
@@ -341,6 +343,8 @@ def _advice(
         return None
     if job.speeds.failing:
         return f"the {min(tier.value for tier in job.speeds.failing)} tier is failing"
+    if protection.lacks_state:
+        return "only stops and faults save the whole state; to lose less, add --replication 1"
     if settings.save is None and node.steps is None:
         return "add --save DIRECTORY"
     if node.steps is None:

@@ -26,11 +26,11 @@ from .....protocol.patching.patches import Patches, argument
 from .....worker_runtime import Round
 from .....worker_runtime.resume_check.check import current_check
 from .....worker_runtime.resume_check.records import native_id
-from .....worker_runtime.training.job_requests import report_checkpoint, report_failed_save
+from .....worker_runtime.training.job_requests import report_checkpoint, report_failed_save, report_partial_checkpoint
 from ...protocols import CheckpointOptions, SaveQueue
 from ...settings import set_options, warn_once
 from ..collectives import distributed, from_rank_zero
-from ..directory import beyond_most_recent, checkpoint_in, non_persistent_root, size_of, tracked_step
+from ..directory import beyond_most_recent, checkpoint_in, non_persistent_root, size_of, tracked_step, whole_root
 from ..divergence import store_divergence
 from ..framework import Framework
 from ..origin import Origin, ResumeCandidate, absolute_location, is_evaluation, omitted_state
@@ -65,6 +65,8 @@ class MegatronSaves:
         self._round_patches = Patches()
         self._save_step: Callable[[], None] | None = None
         """Saves the current step. None once the next step has begun."""
+        self._partial_save_s = 0.0
+        """On rank 0, the duration of the latest save that has lacked state. A stop adds it to that of a whole one."""
 
     def connect(self, checkpointing: object, patches: Patches) -> None:
         """Replace the functions of Megatron's module `checkpointing` that a save calls, until `patches` ends."""
@@ -316,8 +318,11 @@ class MegatronSaves:
             self._publish_record()
             self._files.follow_tracker()
             self._files.update_record()
+            self._files.release_whole(save, is_last=save.step == self._framework.last_step)
         if save.root is not None:
             protection.delete_later(save.step, partial(beyond_most_recent, save.root, save.step, 1))
+        if self._is_in_whole_root(save):  # a logger would upload it, or name it as the job's newest checkpoint
+            return
         for report in save.reports:
             report()
         save.fire()
@@ -328,9 +333,22 @@ class MegatronSaves:
         nbytes = 0
         if save.root is not None:
             nbytes = size_of(save.root / committed_name(save.step))
-            self._files.commit(save, save.root, self.record, self.hooks.keep_counts.get(save.directory, 0), bad_step)
-        if save.is_for_resume and not self.record.is_overtaken(save):
-            report_checkpoint(save.step, seconds=monotonic() - save.began, nbytes=nbytes)
+            keep = self.hooks.keep_counts.get(save.directory, 0)
+            if self._is_in_whole_root(save):
+                keep = 1
+            self._files.commit(save, save.root, self.record, keep, bad_step)
+        if not save.is_for_resume or self.record.is_overtaken(save):
+            return
+        seconds = monotonic() - save.began
+        if save.origin.lacks:
+            self._partial_save_s = seconds
+            is_last = save.step == self._framework.last_step
+            report_partial_checkpoint(save.step, seconds=seconds, nbytes=nbytes, is_last=is_last)
+        else:
+            report_checkpoint(save.step, seconds=seconds + self._partial_save_s, nbytes=nbytes)
+
+    def _is_in_whole_root(self, save: DurableSave) -> bool:
+        return save.directory == absolute_location(whole_root(self._framework.config.checkpoint))
 
     def _fail(self, save: DurableSave, failure: WriteFailure) -> None:
         """Delete and report one of the training's saves that the storage has refused. All ranks call this."""

@@ -4,6 +4,7 @@
 """
 
 import errno
+import shutil
 import threading
 from collections.abc import Callable
 from contextlib import suppress
@@ -33,6 +34,7 @@ from ..directory import (
     steps_in,
     tracked_step,
     tracker_digest,
+    whole_root,
 )
 from ..divergence import without_last_good
 from ..native_format import UNCOMMITTED, MegatronFormat, store_origin
@@ -40,6 +42,9 @@ from ..origin import Origin, ResumeCandidate
 from .save_record import Save, SaveRecord
 from .unfinished import read_uncommitted, record_uncommitted, set_aside_unfinished, unfinished_in
 from .write_errors import WriteGuard
+
+DISPENSABLE = ".perdure-dispensable"
+"""Marks a checkpoint in `whole_root` that the end of the training deletes."""
 
 
 @dataclass(eq=False)
@@ -197,6 +202,14 @@ class SaveFiles:
         else:
             delete_checkpoints(old)
 
+    def release_whole(self, save: DurableSave, *, is_last: bool) -> None:
+        """Delete the checkpoint in `whole_root` if the commit of `save` makes it unnecessary. Raises no `OSError`."""
+        if self._save is None or not save.is_persistent:
+            return
+        root = Path(whole_root(self._config))
+        if not save.origin.lacks or (is_last and any(root.glob(f"*/{DISPENSABLE}"))):
+            delete_whole(root)
+
     def discard(self, save: DurableSave) -> None:
         """Give back the space of a save that has failed. Raises no `OSError`."""
         root = save.root
@@ -206,6 +219,13 @@ class SaveFiles:
             _remove_trackers(root, UNCOMMITTED)
             if tracked_step(root) != save.step:  # the error may have come after the tracker was moved
                 delete_checkpoints([root / committed_name(save.step)])
+
+
+def delete_whole(root: Path) -> None:
+    """Delete the directory `whole_root`, if there is one."""
+    with suppress(OSError):
+        _remove_trackers(root)  # first, so that a partly deleted checkpoint is not taken for a damaged one
+        shutil.rmtree(root)
 
 
 def _remove_trackers(root: Path, suffix: str = "") -> None:

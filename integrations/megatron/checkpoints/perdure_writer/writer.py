@@ -39,9 +39,11 @@ from ..directory import (
     megatrons_steps_after,
     set_aside,
     tracked_step,
+    whole_root,
 )
 from ..divergence import store_divergence, without_last_good
 from ..framework import Framework
+from ..megatron_writer.save_files import delete_whole
 from ..megatron_writer.save_lines import SaveLines
 from ..megatron_writer.save_record import SaveRecord
 from ..native_format import unloadable_steps
@@ -342,6 +344,8 @@ class PerdureWriter:
     def _delete_megatrons(self, step: int) -> None:
         """Apply `most_recent_k` to the checkpoints that Megatron has written. The controller deletes only perdure's."""
         config = self._config
+        if self._round.rank == 0:
+            delete_whole(Path(whole_root(config)))  # an earlier job with `save_optim=False` may have left it
         if not self._is_default:
             return
         kept = config.most_recent_k or 0

@@ -41,6 +41,11 @@ def is_own(checkpoint: ResumeCandidate, current: Origin) -> bool:
     return saved is not None and saved.options == current.options
 
 
+def is_resumable(checkpoint: ResumeCandidate, current: Origin) -> bool:
+    """Return whether `checkpoint` has all the state that the rest of the training needs."""
+    return checkpoint.origin is None or not checkpoint.origin.lacks or checkpoint.step == current.last_step
+
+
 def is_of_other_call(checkpoint: ResumeCandidate, current: Origin) -> bool:
     """Return whether another call of `pretrain()` in the script has saved `checkpoint`."""
     return checkpoint.origin is not None and checkpoint.origin.call not in (None, current.call)
@@ -61,7 +66,9 @@ def as_candidate(
     else:
         relation = Relation.OTHER
     saved = checkpoint.origin or Origin()
-    return Candidate(checkpoint, checkpoint.step, relation, is_whole=not saved.lacks, attempt=_order_of(saved))
+    # An earlier whole checkpoint must not make a job repeat the end of a finished training.
+    is_whole = is_resumable(checkpoint, current) or _ends_other_experiment(saved, checkpoint.step, current)
+    return Candidate(checkpoint, checkpoint.step, relation, is_whole=is_whole, attempt=_order_of(saved))
 
 
 def _order_of(saved: Origin) -> tuple[float, ...]:

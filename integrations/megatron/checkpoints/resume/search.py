@@ -31,7 +31,7 @@ from ..origin import Origin, ResumeCandidate, is_evaluation, read_resumed_origin
 from ..standbys.eligibility import packed_layout, why_outdated
 from ..state_layout import layout_of
 from ..writer_choice import has_foreign_manager
-from .load_decision import as_candidate, is_of_other_call, is_own
+from .load_decision import as_candidate, is_of_other_call, is_own, is_resumable
 from .misplaced_commits import complete_misplaced_commit
 
 
@@ -64,8 +64,9 @@ class ResumeSearch:
 
     @property
     def durable_step(self) -> int:
-        """On rank 0, the newest step of this training in Megatron's directories, or -1."""
-        steps = [checkpoint.step for checkpoint in self._durable if is_own(checkpoint, self._current)]
+        """On rank 0, the newest step in Megatron's directories from which this training can resume, or -1."""
+        own = [checkpoint for checkpoint in self._durable if is_own(checkpoint, self._current)]
+        steps = [checkpoint.step for checkpoint in own if is_resumable(checkpoint, self._current)]
         return max(steps, default=-1)
 
     def has_twin_in_save(self, checkpoint: ResumeCandidate) -> bool:
@@ -128,6 +129,7 @@ class ResumeSearch:
         origin = from_rank_zero(partial(read_resumed_origin, round))
         if origin is not None and _is_beside_megatrons(resume, origin):
             if from_rank_zero(partial(self._declines, resume, origin)):
+                self._require_first_weights(origin)
                 return None
             return ResumeCandidate(resume.step, origin)
         if origin is not None and origin.layout:
@@ -151,6 +153,22 @@ class ResumeSearch:
         outcome = f"{self._framework.name} starts from its own checkpoint, if it has one"
         self._round.log(f"{text}; {outcome}", "info" if is_superseded else "warning")
         return True
+
+    def _require_first_weights(self, declined: Origin) -> None:
+        """Raise ScriptRefused if a fine-tuning would begin again without the weights of its first load.
+
+        A batch script may have dropped those options because `save` exists, although it has only a standby checkpoint.
+        """
+        checkpoint = self._config.checkpoint
+        first_source = declined.options.get("load") or declined.options.get("pretrained_checkpoint")
+        if not first_source or self._current.options or checkpoint.pretrained_checkpoint:
+            return
+        if from_rank_zero(partial(has_trackers, Path(str(checkpoint.save)))):
+            return
+        raise refuse_resume(
+            f"{checkpoint.save} has only a standby checkpoint that this job cannot use, so no weights would be loaded; "
+            f"load {first_source} as the first job did, or delete {checkpoint.save} to train from random weights"
+        )
 
     def _objection_to(self, resume: Resume, saved: Origin) -> str | None:
         round = self._round

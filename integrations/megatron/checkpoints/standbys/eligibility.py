@@ -113,20 +113,25 @@ def why_outdated(saved: Origin, current: Origin, root: Path) -> str | None:
         return None
     if current.options and saved.options != current.options:
         return "it was saved with other options for the load"
-    if saved.tracker != tracker_digest(root) and not _tracks_awaited_save(saved, root):
+    if saved.tracker != tracker_digest(root) and not _outlives_tracked(saved, root):
         return f"{root / TRACKER} has changed since it was saved"
     if saved.recipe != current.recipe:  # the user may have changed it to avoid what the last steps have done
         return "it was saved with another model, optimizer, dataset or seed"
     return None
 
 
-def _tracks_awaited_save(saved: Origin, root: Path) -> bool:
-    """Whether the tracker files name an asynchronous save that was under way when `saved` was stamped."""
+def _outlives_tracked(saved: Origin, root: Path) -> bool:
+    """Whether the commit that the tracker files name leaves the checkpoint with the origin `saved` valid.
+
+    That is so for an asynchronous save that was under way, and for one of the same training that lacks state.
+    """
     step = tracked_step(root)
-    if step not in saved.uncommitted:
-        return False
     try:
-        tracked = read_origin(root / committed_name(step))
+        tracked = read_origin(root / committed_name(max(step, 0)))
     except ValueError:
         return False
-    return tracked is not None and tracked.attempt == saved.attempt
+    if tracked is None:
+        return False
+    if tracked.lacks:
+        return tracked.recipe == saved.recipe
+    return step in saved.uncommitted and tracked.attempt == saved.attempt

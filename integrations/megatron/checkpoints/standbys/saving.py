@@ -27,7 +27,7 @@ from ...settings import has_automatic_local_interval, warn_once
 from ..collectives import first_of_any_rank, on_any_rank
 from ..framework import Framework
 from ..megatron_writer.save_record import SaveRecord
-from ..origin import ORIGIN, Origin
+from ..origin import ORIGIN, Origin, omitted_state
 from ..writer_choice import other_value
 from .eligibility import StandbySupport, awaits_commit, copies_whole_state, packed_layout, standby_support
 from .local_save import LoopArguments, find_unsaved, gather_weights, has_updated, run_local_save, try_local_save
@@ -134,7 +134,10 @@ class MegatronStandbys:
         risk.has_framework_standbys = self.is_on  # this holds the line on the risk back
         risk.note_advice(advice)
         has_local_tier = isinstance(self._round.settings.non_persistent_save_interval, int)
-        risk.note_own_checkpoints(self._cause, steps=checkpoint.save_interval or None, has_local_tier=has_local_tier)
+        # Without standby checkpoints, each periodic one gets a whole one beside it (`whole_checkpoint.py`).
+        lacks_state = self.is_on and bool(omitted_state(checkpoint))
+        steps = checkpoint.save_interval or None
+        risk.note_own_checkpoints(self._cause, steps=steps, has_local_tier=has_local_tier, lacks_state=lacks_state)
 
     # ---- at a step boundary ---------------------------------------------------------------------------------------
 

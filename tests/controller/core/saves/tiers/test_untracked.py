@@ -79,7 +79,7 @@ def test_a_job_that_ckpt_step_has_started_from_one_later_resumes_from_the_framew
     assert (job.phase, job.resumed) == (JobPhase.RUNNING, None)
 
 
-def test_save_keeps_only_the_newest_until_the_framework_commits_a_later_step():
+def test_save_keeps_only_the_newest_until_the_framework_commits_a_later_whole_one():
     job = SavingHarness((1, 1), RANK)
     job.attach()
     job.do(ScriptConfigured(OFFER))
@@ -95,5 +95,7 @@ def test_save_keeps_only_the_newest_until_the_framework_commits_a_later_step():
     assert job.resumed == (110, "durable")
     assert job.state.round.resumes_from.resume.is_untracked
     assert job.pruned("n0", DURABLE) == [100]
+    job.do(FrameworkCheckpoint(115, round=1, seconds=1.0, lacks_state=True))
+    assert (job.pruned("n0", DURABLE), job.state.script.framework_step) == ([100], -1)
     job.do(FrameworkCheckpoint(120, round=1, seconds=1.0))
     assert job.pruned("n0", DURABLE) == [100, 110]
