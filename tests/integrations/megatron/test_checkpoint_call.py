@@ -91,5 +91,5 @@ def test_the_risk_names_the_features_whose_kernels_no_abort_releases(monkeypatch
     monkeypatch.setattr("perdure.integrations.megatron.checkpoints.round_setup.risk_of", lambda round: risk)
     monkeypatch.setattr("perdure.integrations.megatron.checkpoints.round_setup.note_load", mock.Mock())
     framework = mock.Mock(**{"config.model": SimpleNamespace(**model)})
-    RoundCheckpoints(mock.Mock(), framework, mock.Mock(chosen=None), mock.Mock(), None, None).finish_load()
+    RoundCheckpoints(mock.Mock(), framework, mock.Mock(chosen=None), mock.Mock(), None, None, mock.Mock()).finish_load()
     risk.note_blocking_features.assert_called_once_with(tuple(map(Mentions, names)))

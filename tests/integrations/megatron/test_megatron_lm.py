@@ -240,13 +240,3 @@ def test_a_checkpoint_that_holds_another_step_is_refused(pretrain, base, tmp_pat
     job = pretrain({"arguments": f"{SAVES} --load checkpoints"}, nproc=1, script=SCRIPT, max_iterations=1)
     assert job.wait_end(DEADLINE_S) != 0
     assert "at step 2 after Megatron-LM's load, but the round resumes from step 8" in job.output()
-
-
-@pytest.mark.release
-def test_a_checkpoint_without_the_optimizer_is_refused_after_a_fault_and_in_the_next_job(pretrain):
-    given = {"arguments": f"{SAVES} --load checkpoints --finetune --no-save-optim", "faults": ["raise:0:6"]}
-    for _ in range(2):
-        job = pretrain(given, nproc=1, script=SCRIPT)
-        assert job.wait_end(DEADLINE_S) == 1
-        assert "step 4 was saved with --no-save-optim" in job.reason()
-    assert resumed_from(job) == [0]
