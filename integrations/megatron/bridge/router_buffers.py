@@ -2,7 +2,8 @@
 
 Megatron balances the experts by updating these buffers after each backward pass, even in a frozen router. Bridge's
 filter for PEFT drops `expert_bias` up to version 0.6, and the buffers of quantile balancing also in later versions.
-All saves and loads of adapters pass through that filter, whichever writer they use, so the buffers are added there.
+All saves and loads of adapters pass through that filter, so the buffers are added there. perdure's writer adds them
+itself, because a rescue builds its state after the round's patches have ended.
 
 Plain Bridge and earlier releases of perdure have saved no such buffers, and a load must not ask for what is absent.
 Where Megatron reads a checkpoint, its metadata shows what it has. Where perdure restores one, its `Origin` does.
@@ -23,13 +24,24 @@ BUFFERS = (".expert_bias", ".qb_beta", ".qb_bin_bounds")
 """The endings of the buffers' names."""
 
 
+def add_router_buffers(whole: dict[str, Any], filtered: dict[str, Any]) -> list[tuple[str, str, Any]]:
+    """Put the buffers of a state dict back into its filtered form. Return the chunk, name and entry of each."""
+    added: list[tuple[str, str, Any]] = []
+    for chunk in chunk_names(whole):
+        for name, entry in whole[chunk].items():
+            if name.endswith(BUFFERS) and name not in filtered[chunk]:
+                filtered[chunk][name] = entry
+                added.append((chunk, name, entry))
+    return added
+
+
 class RouterBuffers:
     """The routers' buffers in one round with PEFT."""
 
     def __init__(self) -> None:
         self._are_wanted = True
         self._added: list[tuple[str, str, Any]] = []
-        """The chunk, the name and the entry of each buffer that the latest call of the filter has got in addition."""
+        """What was added to the latest result of the filter."""
 
     def connect(self, patches: Patches) -> None:
         patches.wrap(import_module(CHECKPOINTING), FILTER, self._filter)
@@ -46,14 +58,7 @@ class RouterBuffers:
 
     def _filter(self, original: Callable[..., Any], state_dict: dict[str, Any], *args: Any, **kwargs: Any) -> Any:
         kept = original(state_dict, *args, **kwargs)
-        self._added = []
-        if not self._are_wanted:
-            return kept
-        for chunk in chunk_names(state_dict):
-            for name, entry in state_dict[chunk].items():
-                if name.endswith(BUFFERS) and name not in kept[chunk]:
-                    kept[chunk][name] = entry
-                    self._added.append((chunk, name, entry))
+        self._added = add_router_buffers(state_dict, kept) if self._are_wanted else []
         return kept
 
     def _drop_absent(self, call: Call) -> None:

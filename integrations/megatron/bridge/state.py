@@ -19,6 +19,7 @@ from ..checkpoints.perdure_writer.version_checks import (
     is_tested_version,
     unknown_interface,
 )
+from .router_buffers import add_router_buffers
 
 STATE_SEAMS = (
     "generate_state_dict(iteration, optim_sd_kwargs, model_sd_kwargs, pg_collection)",
@@ -57,7 +58,9 @@ class BridgeState(MegatronState):
             pg_collection=self._groups,
         )
         if config.peft is not None:
-            state = bridge.apply_peft_adapter_filter_to_state_dict(state, config.peft)
+            whole = state
+            state = bridge.apply_peft_adapter_filter_to_state_dict(whole, config.peft)
+            add_router_buffers(whole, state)
         return state | {"content_metadata": content}
 
     def _is_distributed(self, optimizer: object) -> bool:

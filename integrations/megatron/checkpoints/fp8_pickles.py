@@ -21,14 +21,16 @@ from ....protocol.patching.patches import Patches, imported_value
 ALLOW_PICKLES = "NVTE_ALLOW_UNSAFE_PICKLE_EXTRA_STATE"
 EXTRA_STATE = "transformer_engine.pytorch._extra_state"
 GATE = "should_load_extra_state_pickle"
-OPTIONAL_INTERNALS = ("_extra_state", "_FormatHelper", "_load_from_bytes", "_rebuild_tensor_v2", "_utils")
+OPTIONAL_INTERNALS = ("_extra_state", "_load_from_bytes", "_rebuild_tensor_v2", "_utils")
+RECIPES = "transformer_engine.common.recipe"
+"""The classes of this module only describe a recipe. They differ between versions."""
 DATA_GLOBALS = {
-    "collections": ("OrderedDict",),
-    "torch._utils": ("_rebuild_tensor_v2",),
-    "transformer_engine.common.recipe": ("DelayedScaling", "Format", "_FormatHelper", "MMParams", "QParams"),
-    "megatron.core.extensions.transformer_engine": ("TEDelayedScaling",),
+    ("collections", "OrderedDict"),
+    ("torch._utils", "_rebuild_tensor_v2"),
+    ("megatron.core.extensions.transformer_engine", "TEDelayedScaling"),
 }
-"""What the state of delayed scaling refers to, by module, besides the function that loads a tensor's storage."""
+STORAGE_LOADERS = {("torch.storage", "_load_from_bytes"), ("megatron.core.safe_globals", "safe_load_from_bytes")}
+"""torch's function unpickles its argument without limits. Megatron puts its own in that place."""
 
 
 @contextmanager
@@ -66,11 +68,16 @@ def _is_only_data(data: bytes) -> bool:
 
 class _DataUnpickler(pickle.Unpickler):
     def find_class(self, module: str, name: str) -> Any:
-        if (module, name) == ("torch.storage", "_load_from_bytes"):  # it would unpickle its argument without limits
+        if (module, name) in STORAGE_LOADERS:
             return _load_storage
-        if name not in DATA_GLOBALS.get(module, ()):
-            raise pickle.UnpicklingError(f"{module}.{name} is no part of the state of delayed scaling")
-        return super().find_class(module, name)
+        if (module, name) in DATA_GLOBALS or (module == RECIPES and _is_class_of_recipes(name)):
+            return super().find_class(module, name)
+        raise pickle.UnpicklingError(f"{module}.{name} is no part of the state of delayed scaling")
+
+
+def _is_class_of_recipes(name: str) -> bool:
+    found = imported_value(RECIPES, name)
+    return isinstance(found, type) and found.__module__ == RECIPES
 
 
 def _load_storage(data: bytes) -> Any:

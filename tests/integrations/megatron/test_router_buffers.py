@@ -85,9 +85,9 @@ def test_lora_continues_a_checkpoint_of_plain_bridge_and_then_keeps_the_buffers(
     source = {"load": str(older.home / "checkpoints"), "save": None}
     reference = plain(lora(checkpoint=source), script=SCRIPT, **machine)
 
-    job = run(pretrain, lora(["kill:0:7"], exit_interval=8), standby_interval=3, **machine)
+    job = run(pretrain, lora(["raise:0:4", "kill:0:7"], exit_interval=8), standby_interval=3, **machine)
     job = run(pretrain, lora(), **machine)
-    assert resumed_from(job) == [0, 2, 6, 8]
+    assert resumed_from(job) == [0, 2, 3, 6, 8]
     assert weights(job) == weights(reference)
     trained, expected, initial = (reports(each, "rest")[-1]["buffers"] for each in (job, reference, base))
     assert trained == expected != initial

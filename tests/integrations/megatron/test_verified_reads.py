@@ -175,3 +175,22 @@ def test_megatron_lm_falls_back_from_its_own_checkpoint_but_not_from_a_base_mode
 
     job = lm_jobs.run(pretrain, given, nproc=1)
     assert (resumed_from(job), weights(job)) == ([0, 2], expected)
+
+
+@pytest.mark.fault
+@pytest.mark.release
+@pytest.mark.xdist_group("bridge")
+def test_a_damaged_base_model_of_perdures_writer_costs_no_checkpoint_of_the_adapters(pretrain):
+    base = run(pretrain, options(train={"train_iters": 3}), nproc=1, home="base").home / "checkpoints"
+
+    def tune(code, **train):
+        given = options(train={"train_iters": 6} | train, checkpoint={"pretrained_checkpoint": str(base)})
+        return run(pretrain, given | {"lora": True}, code, nproc=1)
+
+    adapters = tune(0, exit_interval=4).home / "checkpoints/iter_0000004"
+    files = sorted([*adapters.iterdir(), *base.rglob("*")])
+    flip_in_last_layer(base / "iter_0000003")
+    assert tune(1).reason() == Mentions("iter_0000003 is damaged")
+    assert sorted([*adapters.iterdir(), *base.rglob("*")]) == files
+    flip_in_last_layer(base / "iter_0000003")  # that repairs it
+    assert resumed_from(tune(0)) == [0, 4]
