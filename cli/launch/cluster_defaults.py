@@ -1,6 +1,7 @@
 """Chooses the defaults that depend on what runs the job, such as `on_sigterm = auto` and `replacement_timeout = auto`.
 
-Slurm takes precedence, because it may itself run on Kubernetes. It signals a whole job, and adds no node to one.
+Slurm takes precedence, because it may itself run on Kubernetes. It signals a whole job, and adds no node to one. But
+several of its jobs may form one training, as the elements of an array do.
 """
 
 from collections.abc import Mapping
@@ -9,24 +10,40 @@ from msgspec.structs import replace
 
 from ...protocol.host.ownership import in_pod
 from ...protocol.settings import Settings
+from .launcher import tasks_of_step
 
-KUBERNETES_WAIT_S = 600.0
-"""Enough to start a node and pull an image."""
+SCHEDULER_WAIT_S = 600.0
+"""Enough to start a pod or the next element of an array, and to pull an image."""
 OTHER_WAIT_S = 30.0
 """Enough for a service manager or a shell loop to restart an agent."""
 
 
 def is_evictable(environ: Mapping[str, str], nnodes: tuple[int, int] | None) -> bool:
     """Whether SIGTERM to an agent drains its node by default. nnodes: MIN and MAX of --nnodes, if given"""
-    is_range = nnodes is not None and nnodes[0] < nnodes[1]
-    return in_pod(environ) or (is_range and "SLURM_JOB_ID" not in environ)
+    least, most = nnodes or (0, 0)
+    if "SLURM_JOB_ID" in environ:
+        return least < most and _needs_other_jobs(environ, most)
+    return least < most or in_pod(environ)
 
 
-def with_replacement_timeout(settings: Settings, environ: Mapping[str, str], *, alone: bool) -> Settings:
-    """Return `settings` with a duration in place of `replacement_timeout = auto`. alone: the job has one agent"""
-    if settings.replacement_timeout != "auto" or alone or "SLURM_JOB_ID" in environ:
+def _needs_other_jobs(environ: Mapping[str, str], agents: int) -> bool:
+    """Whether this Slurm job is too small for a training with so many agents."""
+    nodes = environ.get("SLURM_JOB_NUM_NODES", "")
+    if not nodes.isdecimal() or environ.get("SLURM_HET_SIZE", "1") != "1":
+        return False
+    return max(int(nodes), tasks_of_step(environ)) < agents
+
+
+def with_replacement_timeout(settings: Settings, environ: Mapping[str, str], *, agents: int) -> Settings:
+    """Return `settings` with a duration in place of `replacement_timeout = auto`, for a job with so many agents."""
+    if settings.replacement_timeout != "auto" or agents == 1:
         return settings
-    wait_s = KUBERNETES_WAIT_S if in_pod(environ) else OTHER_WAIT_S
+    if "SLURM_JOB_ID" not in environ:
+        wait_s = SCHEDULER_WAIT_S if in_pod(environ) else OTHER_WAIT_S
+    elif "SLURM_ARRAY_JOB_ID" in environ and _needs_other_jobs(environ, agents):
+        wait_s = SCHEDULER_WAIT_S
+    else:
+        return settings
     return replace(settings, replacement_timeout=wait_s)
 
 

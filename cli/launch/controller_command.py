@@ -25,7 +25,7 @@ from ...controller.journal.format import JournalDamaged, JournalError
 from ...controller.journal.identity import job_identity
 from ...controller.journal.journal import OtherJob
 from ...controller.journal.leadership import STALE_S, Superseded, live_leader
-from ...controller.journal.lease import Lease, LeaseError, LeaseHeld
+from ...controller.journal.lease import Condition, Lease, LeaseError, LeaseHeld, LeaseHolder
 from ...controller.journal.limits_file import LimitsFile
 from ...controller.journal.outages import despite_outages
 from ...controller.journal.replay import SYNC_TIMEOUT_S, OtherRules, ReplayedJob, require_own_journal
@@ -159,10 +159,21 @@ def main(args: argparse.Namespace) -> int:
         if known is None or rest is not None:
             raise
         refusals = _leaves(known)
+    if holder := _controller_to_join(args, refusals[0]):
+        print_note("controller", f"the job has a controller on {holder.host}, so this node joins that one")
+        return ExitCode.USAGE
     for error in refusals:
         print_note("controller", error)
     _write_startup_failure(args, str(refusals[0]))
     return ExitCode.USAGE
+
+
+def _controller_to_join(args: argparse.Namespace, error: BaseException) -> LeaseHolder | None:
+    """Return the running controller of this agent's job. Each agent on the rendezvous host tries to start one."""
+    if not isinstance(error, LeaseHeld) or error.holder is None or not args.of_agent or args.agents == 1:
+        return None
+    is_running = error.condition in (Condition.ALIVE, Condition.ELSEWHERE, Condition.GONE)
+    return error.holder if is_running and error.holder.who.endswith(f" of job {args.job}") else None
 
 
 def _check_new_attempt(args: argparse.Namespace, chosen: configuration.Configuration, run_dir: Path) -> None:
@@ -495,7 +506,7 @@ def _note_lost_agents(directory: RunDirectory, state: JobState) -> None:
 def _job_settings(args: argparse.Namespace, chosen: configuration.Configuration) -> Settings:
     """Return the settings with the defaults that depend on the cluster."""
     settings = retries_of(chosen.settings, chosen.sources, os.environ)
-    return with_replacement_timeout(settings, os.environ, alone=args.agents == 1)
+    return with_replacement_timeout(settings, os.environ, agents=args.agents)
 
 
 def _job_keys(args: argparse.Namespace, directory: RunDirectory) -> JobKeys | None:

@@ -13,6 +13,7 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any, cast
 
+from ...protocol.host.text import counted
 from ...protocol.settings import LEAVE_SHARE, Settings
 from .. import configuration
 from .peer_options import PeerOption, ignoring, integer, refusal, seconds, set_setting
@@ -68,7 +69,7 @@ IGNORED = {
     **dict.fromkeys(("min_progress_iterations", "checkpoint_iteration_file"), _PROGRESS),
     **dict.fromkeys(("cycle_info_dir", "cycle_info_job_id"), _CYCLES),
     **{f"attribution_{name}": _ATTRIBUTION for name in ("endpoint", "startup_timeout", "analysis_backend")},
-    **{f"attribution_{name}": _ATTRIBUTION for name in ("stop_action", "log_level", "export_url")},
+    **{f"attribution_{name}": _ATTRIBUTION for name in ("stop_action", "log_level", "export_url", "compute_timeout")},
     **{f"attribution_llm_{name}": _ATTRIBUTION for name in ("api_key_file", "base_url", "model")},
     **dict.fromkeys(_LOG_SERVER, _FUNNEL),
     **{f"timeout_dump_{name}": _STACKS for name in _TIMEOUT_DUMP},
@@ -86,6 +87,14 @@ FIELDS = (
     "segment_health_check_dir",
 )
 """The keys of the YAML file that have an effect."""
+
+BEFORE_SPARES = (
+    *TIMEOUTS,
+    *("safety_factor", "workload_check_interval", "restart_check_interval", "rank_termination_signal", "log_level"),
+    *("node_health_check_interval", "enable_nic_monitor", "pci_topo_file", "link_down_path_template"),
+    *("skip_section_response", "use_infra_group_rank", "rdzv_impl", "restart_policy", "cfg_path", "ignore_missing_cfg"),
+)
+"""The `--ft-NAME` options of ft_launcher 0.5 and older, which trains on all nodes of a range, as torchrun does."""
 
 SECTION = "fault_tolerance"
 MAX_BYTES = 256 << 10
@@ -132,9 +141,10 @@ def apply(args: argparse.Namespace, environ: Mapping[str, str]) -> list[str]:
             set_setting(args, "num_in_job_restarts", restarts, fields["max_no_progress_cycles"][1])
     if (segment := int(_number(fields, "segment"))) > 0:
         lines.append(_apply_segment(args, segment, fields["segment"][1]))
+    lines += _apply_node_range(args, environ, fields)
     _apply_health_checks(args, environ, fields)
     if factor := _number(fields, "safety_factor"):
-        lines += _apply_safety_factor(args, environ, factor, fields["safety_factor"][1])
+        set_setting(args, "safety_factor", factor, fields["safety_factor"][1])
     if args.ft_restart_policy is not None:
         lines.append(_check_restart_policy(args))
     if prefix := args.ft_per_cycle_applog_prefix:
@@ -220,13 +230,35 @@ def _apply_stop_timeout(args: argparse.Namespace, environ: Mapping[str, str]) ->
 
 
 def _apply_segment(args: argparse.Namespace, segment: int, source: str) -> str:
-    """Train on MIN nodes and keep the others as hot spares, as the versions of ft_launcher with segments do."""
-    least, most = args.nnodes or (0, 0)
     set_setting(args, "world_size_multiple_of", segment * args.nproc, source)
     set_setting(args, "segment_size", segment * args.nproc, source)
-    if least < most:
-        set_setting(args, "active_world_size", least * args.nproc, source)
     return f"{source}: ranks are placed in whole segments of {args.segment_size} within one NVLink domain"
+
+
+def _apply_node_range(args: argparse.Namespace, environ: Mapping[str, str], fields: Fields) -> list[str]:
+    """Train on MIN nodes and keep the others as hot spares, if the command is for an ft_launcher that does so."""
+    least, most = args.nnodes or (0, 0)
+    source = _sign_of_spares(args, fields)
+    if least == most or source is None:
+        return []
+    if "active_world_size" in configuration.load(args, environ, Path.cwd()).sources:
+        return []
+    set_setting(args, "active_world_size", least * args.nproc, source)
+    text = f"--nnodes={least}:{most} trains on {counted(least, 'node')} and keeps the others as hot spares"
+    return [f"{text}, as does an ft_launcher with {source}"]
+
+
+def _sign_of_spares(args: argparse.Namespace, fields: Fields) -> str | None:
+    """Return an option that only ft_launcher's barrier rendezvous goes with. That is the default from 0.6 on."""
+    if args.ft_rdzv_impl == "legacy":
+        return None
+    if args.ft_rdzv_impl == "barrier":
+        return "--ft-rdzv-impl=barrier"
+    for option in OPTIONS:
+        is_newer = option.dest.startswith("ft_") and option.dest.removeprefix("ft_") not in BEFORE_SPARES
+        if is_newer and getattr(args, option.dest) is not None:
+            return option.flags[0]
+    return next((source for name, (_, source) in fields.items() if name not in BEFORE_SPARES), None)
 
 
 def _apply_health_checks(args: argparse.Namespace, environ: Mapping[str, str], fields: Fields) -> None:
@@ -246,13 +278,6 @@ def _apply_health_checks(args: argparse.Namespace, environ: Mapping[str, str], f
         commands.insert(0, f"eval {shlex.quote(own)}")
     args.node_health_command = " && ".join(f"({command})" for command in commands)
     args.translated["node_health_command"] = "ft_launcher's health checks"
-
-
-def _apply_safety_factor(args: argparse.Namespace, environ: Mapping[str, str], factor: float, source: str) -> list[str]:
-    if not configuration.load(args, environ, Path.cwd()).settings.calc_ft_timeouts:
-        return [ignoring(source, "the factor applies only to learned timeouts, which --calc-ft-timeouts enables")]
-    set_setting(args, "safety_factor", factor, source)
-    return []
 
 
 def _check_restart_policy(args: argparse.Namespace) -> str:

@@ -123,6 +123,7 @@ HANDLERS: dict[type[Event], Callable[..., None]] = {
     InjectionFailed: chaos.missed,
     StepFaultReport: chaos.on_step_fault,
     SectionTimes: learned_limits.on_times,
+    learned_limits.CalculatedTimeouts: learned_limits.on_calculated,
     FirstStepTime: first_step.on_time,
     StragglersSearched: stragglers.on_search,
     ReplicasCompared: replica_mismatch.on_comparison,

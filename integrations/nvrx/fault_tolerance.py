@@ -3,8 +3,7 @@
 Heartbeats and sections go to a `ProgressMonitor`, which needs no message, monitor process or collective. The client
 works in a script started by `perdure run`, and in a resilient function.
 
-Timeouts come from the job's settings and are the same for every rank. With `calc_ft_timeouts`, the job learns them from
-the measured durations. Learned timeouts apply from the next run on, whatever state a trainer loads.
+Timeouts come from the job's settings, until the script calculates others or loads calculated ones.
 """
 
 import logging
@@ -13,16 +12,21 @@ import socket
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import asdict, dataclass, field, replace
 from enum import Enum
-from functools import cache
+from time import monotonic
 from typing import Any
 
 from ...protocol.errors import PerdureError
 from ...worker_runtime import NotSupervised
-from ...worker_runtime.rank.heartbeats.progress import MonitorStatus, ProgressMonitor
+from ...worker_runtime.rank.heartbeats.progress import ProgressMonitor
+from ...worker_runtime.training.calculated_timeouts import ScriptTimeouts
 from ...worker_runtime.training.job_requests import exclude_node, forbid_restart
 
 TIMEOUTS = "current_timeouts"
 """The only key in the result of `state_dict`."""
+
+_INITIAL = "initial_rank_heartbeat_timeout"
+_SUBSEQUENT = "rank_heartbeat_timeout"
+_OUTSIDE = "rank_out_of_section_timeout"
 
 _logger = logging.getLogger("RankMonitorClient")
 
@@ -38,7 +42,7 @@ class HeartbeatTimeouts:
     Attributes:
         initial: The timeout for the first heartbeat.
         subsequent: The timeout between two heartbeats.
-        were_calculated: Whether the last call of `calculate_and_set_hb_timeouts` returned True.
+        were_calculated: Whether the script has calculated them, in this run or an earlier one.
     """
 
     initial: float | None = None
@@ -58,8 +62,8 @@ class SectionTimeouts:
     Attributes:
         section: The timeout of each section, by name.
         out_of_section: The timeout for the time between sections.
-        calculated_sections: The sections for which `calculate_and_set_section_timeouts` has returned True.
-        is_out_of_section_calculated: Whether it has returned True for the time between sections.
+        calculated_sections: The sections whose timeouts the script has calculated, in this run or an earlier one.
+        is_out_of_section_calculated: The same for the time between sections.
     """
 
     section: Mapping[str, float | None] = field(default_factory=dict[str, float | None])
@@ -74,7 +78,7 @@ class SectionTimeouts:
 
     @property
     def were_calculated(self) -> bool:
-        """Whether `calculate_and_set_section_timeouts` has returned True for all timeouts."""
+        """Whether the script has calculated all timeouts."""
         return self.calculated_sections == frozenset(self.section) and self.is_out_of_section_calculated
 
 
@@ -125,7 +129,7 @@ class RankMonitorClient:
         iter_idx: The number of heartbeats and completed sections since the client was created.
         loaded_hb_timeouts, loaded_section_timeouts: The timeouts that `load_state_dict` has received, or None.
         rank_monitor_socket, launcher_connector, timeouts_calc, chkpt_manager: Always None, because the client has no
-            connection of its own and the controller calculates the timeouts.
+            connection of its own.
 
     Example::
 
@@ -149,8 +153,10 @@ class RankMonitorClient:
         self.loaded_hb_timeouts: HeartbeatTimeouts | None = None
         self.loaded_section_timeouts: SectionTimeouts | None = None
         self._monitor: ProgressMonitor | None = None
-        self._calculated: frozenset[str] = frozenset()
-        self._calculated_outside = self._calculated_heartbeats = False
+        self._calculated = ScriptTimeouts()
+        self._initialized_at = 0.0
+        self._before_sections_s: float | None = None
+        """The time from the initialization to the first section, which also counts as outside of sections."""
 
     @property
     def is_initialized(self) -> bool:
@@ -190,7 +196,8 @@ class RankMonitorClient:
             self._monitor = ProgressMonitor()
         except NotSupervised as error:
             raise RankMonitorClientError(f"cannot start monitoring: {error}") from None
-        self._warn_if_state_ignored()
+        self._initialized_at = monotonic()
+        self._apply_loaded()
 
     def shutdown_workload_monitoring(self) -> None:
         """Close all sections, and stop expecting heartbeats and sections. Does nothing if not initialized."""
@@ -230,6 +237,8 @@ class RankMonitorClient:
             RankMonitorClientError: If the section is unknown or already open.
         """
         self._call(ProgressMonitor.begin_section, section)
+        if self._before_sections_s is None:
+            self._before_sections_s = monotonic() - self._initialized_at
 
     def end_section(self, section: str) -> None:
         """Close a section.
@@ -255,6 +264,7 @@ class RankMonitorClient:
     def _call(self, method: Callable[..., None], *arguments: str) -> None:
         """Call a method of the monitor, and raise its errors as the type that trainers expect."""
         monitor = self._started()
+        self._calculated.follow_round()
         try:
             method(monitor, *arguments)
         except (ValueError, RuntimeError) as error:
@@ -268,35 +278,41 @@ class RankMonitorClient:
         if self._monitor is None:
             return SectionTimeouts()
         status = self._monitor.status()
-        limits = status.section_timeouts
-        outside = status.out_of_section_timeout
-        return SectionTimeouts(limits, outside, self._calculated, self._calculated_outside)
+        calculated = self._calculated.limits
+        limits = {name: calculated.get(name, limit) for name, limit in status.section_timeouts.items()}
+        outside = calculated.get(_OUTSIDE, status.out_of_section_timeout)
+        return SectionTimeouts(limits, outside, frozenset(limits.keys() & calculated), _OUTSIDE in calculated)
 
     @property
     def hb_timeouts(self) -> HeartbeatTimeouts:
         """The heartbeat timeouts in effect for this rank; empty if the client is not initialized."""
         if self._monitor is None:
             return HeartbeatTimeouts()
+        calculated = self._calculated.limits
+        if _SUBSEQUENT in calculated:
+            return HeartbeatTimeouts(calculated[_INITIAL], calculated[_SUBSEQUENT], were_calculated=True)
         status = self._monitor.status()
-        return HeartbeatTimeouts(status.first_heartbeat_timeout, status.heartbeat_timeout, self._calculated_heartbeats)
+        return HeartbeatTimeouts(status.first_heartbeat_timeout, status.heartbeat_timeout)
 
     def calculate_and_set_hb_timeouts(self, skip_if_not_ready: bool = False) -> bool:
-        """Check whether the job can learn heartbeat timeouts. This is not a collective call, and it is optional.
+        """Set the heartbeat timeouts to `safety_factor` times the longest intervals so far.
+
+        They take effect once all ranks have made this call, with the largest value of any rank and at least 5 s. The
+        call does not wait for the other ranks.
 
         Args:
             skip_if_not_ready: Return False instead of raising if fewer than two heartbeats were sent.
 
         Returns:
-            True if two heartbeats were sent and `calc_ft_timeouts` is on. Learned timeouts apply from the next run on.
+            Whether the timeouts were calculated.
 
         Raises:
             RankMonitorClientError: If fewer than two heartbeats were sent and `skip_if_not_ready` is False.
         """
-        status = self._started().status()
-        self._calculated_heartbeats = _learns(
-            status, "" if status.heartbeats > 1 else "two heartbeats", skip_if_not_ready
-        )
-        return self._calculated_heartbeats
+        if self._started().status().heartbeats < 2:
+            return _not_ready(["two heartbeats"], skip=skip_if_not_ready)
+        self._calculated.calculate([_INITIAL, _SUBSEQUENT], {})
+        return True
 
     def calculate_and_set_section_timeouts(
         self,
@@ -304,15 +320,15 @@ class RankMonitorClient:
         calc_out_of_section: bool = True,
         skip_if_not_ready: bool = False,
     ) -> bool:
-        """Check whether the job can learn section timeouts. This is not a collective call, and it is optional.
+        """Set section timeouts to `safety_factor` times the longest durations, as `calculate_and_set_hb_timeouts` does.
 
         Args:
-            selected_sections: The sections that must have completed at least once. Defaults to all sections.
-            calc_out_of_section: Also require a measurement of the time between two sections.
+            selected_sections: The sections, each of which must have completed at least once. Defaults to all sections.
+            calc_out_of_section: Also calculate the timeout for the time between sections.
             skip_if_not_ready: Return False instead of raising if a measurement is missing.
 
         Returns:
-            True if all were measured and `calc_ft_timeouts` is on. Learned timeouts apply from the next run on.
+            Whether the timeouts were calculated.
 
         Raises:
             RankMonitorClientError: If a section is unknown, or a measurement is missing and `skip_if_not_ready` is
@@ -327,34 +343,29 @@ class RankMonitorClient:
                 f"section {unknown[0]!r} has no timeout ({known}): add it to rank_section_timeouts"
             )
         unseen = [name for name in wanted if not completed[name]]
-        if calc_out_of_section and sum(completed.values()) < 2:
-            unseen.append("the time between two sections")
-        if not _learns(status, ", ".join(unseen), skip_if_not_ready):
-            return False
-        self._calculated |= frozenset(wanted)
-        self._calculated_outside = self._calculated_outside or calc_out_of_section
+        if calc_out_of_section and not any(completed.values()):
+            unseen.append("the time between sections")
+        if unseen:
+            return _not_ready(unseen, skip=skip_if_not_ready)
+        names = [*wanted, _OUTSIDE] if calc_out_of_section else wanted
+        self._calculated.calculate(names, {_OUTSIDE: self._before_sections_s or 0.0})
         return True
 
     def state_dict(self) -> dict[str, Any]:
-        """Return the heartbeat and section timeouts in effect, which are the same on all ranks.
-
-        Heartbeat and section timeouts are each included only after their `calculate_and_set_*` method returned True.
-        """
+        """Return this rank's heartbeat timeouts and its section timeouts, each only if some were calculated."""
         state: dict[str, Any] = {}
-        if self._calculated_heartbeats:
+        if self.hb_timeouts.were_calculated:
             state["heartbeat"] = asdict(self.hb_timeouts)
-        if self._calculated or self._calculated_outside:
-            limits = self.section_timeouts
+        limits = self.section_timeouts
+        if limits.calculated_sections or limits.is_out_of_section_calculated:
             state["section"] = {**asdict(limits), "calculated_sections": sorted(limits.calculated_sections)}
         return {TIMEOUTS: state}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        """Accept a saved state for compatibility, without changing any timeout.
-
-        Timeouts come from the job's settings, or from perdure's ft_state.json if they were learned.
+        """Apply the calculated timeouts of an earlier run, at once or else in `init_workload_monitoring`.
 
         Args:
-            state: A result of `state_dict`. If it has timeouts and `calc_ft_timeouts` is off, a warning is logged.
+            state: A result of `state_dict`.
         """
         loaded: Mapping[str, Any] = state.get(TIMEOUTS) or {}
         if "heartbeat" in loaded:
@@ -362,25 +373,23 @@ class RankMonitorClient:
         if "section" in loaded:
             saved = SectionTimeouts(**loaded["section"])  # JSON has made a list of the set
             self.loaded_section_timeouts = replace(saved, calculated_sections=frozenset(saved.calculated_sections))
-        self._warn_if_state_ignored()
+        if self._monitor is not None:
+            self._apply_loaded()
 
-    def _warn_if_state_ignored(self) -> None:
-        has_loaded = self.loaded_hb_timeouts or self.loaded_section_timeouts
-        if has_loaded and self._monitor is not None and not self._monitor.status().learns_timeouts:
-            _warn_on_rank_0("ignoring the timeouts loaded from an earlier run: the job's settings apply")
-
-
-def _learns(status: MonitorStatus, unseen: str, skip: bool) -> bool:
-    """Return whether the job can learn timeouts. `unseen` lists the missing measurements."""
-    if unseen and not skip:
-        raise RankMonitorClientError(f"cannot calculate timeouts yet; not measured so far: {unseen}")
-    if not unseen and not status.learns_timeouts:
-        _warn_on_rank_0("timeouts are unchanged: pass --calc-ft-timeouts to let perdure learn them")
-    return not unseen and status.learns_timeouts
+    def _apply_loaded(self) -> None:
+        limits: dict[str, float | None] = {}
+        beats = self.loaded_hb_timeouts
+        if beats is not None and beats.are_valid:
+            limits |= {_INITIAL: beats.initial, _SUBSEQUENT: beats.subsequent}
+        if (sections := self.loaded_section_timeouts) is not None:
+            limits |= {name: sections.section.get(name) for name in sections.calculated_sections}
+            if sections.is_out_of_section_calculated:
+                limits[_OUTSIDE] = sections.out_of_section
+        self._calculated.load({name: float(limit) for name, limit in limits.items() if limit is not None})
 
 
-@cache
-def _warn_on_rank_0(text: str) -> None:
-    """Log a warning once, and on rank 0 only, because it would be the same on every rank."""
-    if os.environ.get("RANK", "0") == "0":
-        _logger.warning(text)
+def _not_ready(unseen: list[str], *, skip: bool) -> bool:
+    """Return False if the caller may `skip` the calculation. Otherwise raise for the missing measurements."""
+    if not skip:
+        raise RankMonitorClientError(f"cannot calculate timeouts yet; not measured so far: {', '.join(unseen)}")
+    return False

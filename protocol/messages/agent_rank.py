@@ -10,6 +10,7 @@ from ..checkpoints import HeldShards, NoRoomForTier, Resume, SaveId, SaveReports
 from ..control.chaos import PlannedFault, StepFaultReport
 from ..control.rank_orders import RankOrders, StepAnswer
 from ..control.script_requests import (
+    CalculatedTimeouts,
     CommandLimits,
     FrameworkCheckpoint,
     FrameworkSave,
@@ -460,6 +461,7 @@ FromRank = (
     | TeardownBegun
     | WarmUpProgress
     | WarmUpDeclined
+    | CalculatedTimeouts
     | InexactResumes
     | CanRescue
     | Rescuable

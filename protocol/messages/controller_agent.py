@@ -34,6 +34,7 @@ from ..control.chaos import ChaosPlan, PlannedFault, StepFaultReport
 from ..control.operator_request import OperatorRequest
 from ..control.rank_orders import RankOrders, StepAnswer
 from ..control.script_requests import (
+    CalculatedTimeouts,
     CommandLimits,
     FrameworkCheckpoint,
     FrameworkSave,
@@ -247,6 +248,7 @@ class Hello(msgspec.Struct, frozen=True, tag="hello", omit_defaults=True):
     has_node_rank: `order` is the value of `--node-rank`, which no other node should have.
     framework: The framework whose adapter the ranks' command attaches, or an empty string.
     is_framework_detected: The launcher has chosen that adapter, and the script may never use it.
+    is_evictable: SIGTERM drains this node if `on_sigterm` is `auto`.
     has_nvml: The ranks can use NVIDIA GPUs.
     cpus, gpus: How many of each the agent's ranks may use together.
     addresses: Those of the host's network interfaces, by which NCCL's errors may name this node.
@@ -282,6 +284,7 @@ class Hello(msgspec.Struct, frozen=True, tag="hello", omit_defaults=True):
     can_probe: bool = False
     import_advice: str = ""
     is_framework_detected: bool = False
+    is_evictable: bool = False
 
 
 class Report(msgspec.Struct, frozen=True, tag="report"):
@@ -649,6 +652,7 @@ Notice = (
     | TeardownBegun
     | WarmUpProgress
     | WarmUpDeclined
+    | CalculatedTimeouts
     | InexactResumes
     | NodeHealth
     | HealthUpdate

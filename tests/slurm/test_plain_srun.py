@@ -123,3 +123,50 @@ def test_the_shell_of_a_step_with_two_tasks_runs_jobs_of_one_node_and_of_both(tm
             os.close(keyboard)
             os.close(terminal)
     assert (shell.returncode, (tmp_path / "sizes").read_text().split()) == (0, ["1", "2", "2"])
+
+
+ELEMENT = """
+import os, time, perdure
+from pathlib import Path
+
+@perdure.resilient
+def train(round):
+    Path(f"round-{round.index}-element-{os.environ['SLURM_ARRAY_TASK_ID']}-of-{round.world_size}").touch()
+    while not Path("finish").exists():
+        round.ping()
+        time.sleep(0.05)
+
+train()
+"""
+
+
+def test_the_elements_of_an_array_train_on_when_a_spare_and_then_the_controllers_element_is_cancelled(batch, tmp_path):
+    (tmp_path / "element.py").write_text(ELEMENT)
+    text = f"""
+        until [ $SLURM_ARRAY_TASK_ID = 0 -o -e joined-$((SLURM_ARRAY_TASK_ID - 1)) ]; do sleep 0.1; done
+        {SRUN} perdure run --nnodes=2:4 --ft-cycle-info-dir=cycles --rdzv-id=array --rdzv-endpoint=127.0.0.1:29455 \\
+            --run-dir=run {tmp_path}/element.py
+    """
+    job = batch(text, "--nodes=1", "--array=0-3", "--exclusive", "--no-requeue", "--open-mode=append")
+    job.run_dir = job.folder / "run"
+
+    def trains(round):
+        return sorted(path.name.split("-")[3] for path in job.folder.glob(f"round-{round}-element-*-of-2"))
+
+    def cancel(element):
+        slurm("scancel", f"{job.id}_{element}")
+        until(lambda: not slurm("squeue", "--noheader", f"--jobs={job.id}_{element}").strip(), job.story)
+
+    for element in range(4):
+        until(lambda count=element + 1: len(job.log("agent")) >= count, job.story)
+        (job.folder / f"joined-{element}").touch()
+    until(lambda: len(trains(0)) == 2, job.story)
+    cancel(max(set("123") - set(trains(0))))
+    assert not [*job.log("planned"), *job.log("stopping")], job.story()
+    cancel(0)
+    if "0" in trains(0):
+        until(lambda: len(trains(1)) == 2, job.story)
+    (job.folder / "finish").touch()
+    assert until(job.verdict, job.story)["code"] == 0, job.story()
+    assert "stop it first" not in job.story()
+    until(lambda: not slurm("squeue", "--noheader", f"--jobs={job.id}").strip(), job.story)

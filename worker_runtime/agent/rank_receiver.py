@@ -9,6 +9,7 @@ from msgspec.structs import replace
 from ...protocol.checkpoints import HeldShards, NoRoomForTier, SaveReport, SaveReports
 from ...protocol.control.chaos import StepFaultReport
 from ...protocol.control.script_requests import (
+    CalculatedTimeouts,
     CommandLimits,
     FrameworkCheckpoint,
     FrameworkSave,
@@ -146,6 +147,7 @@ class RankReceiver:
                 | TeardownBegun()
                 | WarmUpProgress()
                 | WarmUpDeclined()
+                | CalculatedTimeouts()
                 | InexactResumes()
                 | RestoreReport()
                 | ResumeEvidence()

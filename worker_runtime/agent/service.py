@@ -356,6 +356,7 @@ class Agent:
             given=options.given,
             program=options.program,
             arguments=arguments_of(options.command),
+            is_evictable=options.evictable,
             framework=framework_of(options.command),
             is_framework_detected=options.is_framework_detected,
             port=port,

@@ -164,6 +164,8 @@ W_WORLD = W_OUTSIDE_LIMIT + 4
 """The round's world size."""
 W_SHORTEST_LIMIT = W_OUTSIDE_LIMIT + 5
 """The shortest timeout that can apply to the rank."""
+W_SAFETY_FACTOR = W_OUTSIDE_LIMIT + 6
+"""The setting `safety_factor`, in thousandths."""
 
 W_SPENT = 216
 """The start of the main thread's time totals for this round, in nanoseconds; see `step_times.py`."""
@@ -462,6 +464,7 @@ class BeatPage:
         words[W_HEARTBEAT_LIMIT] = _nanoseconds(settings.rank_heartbeat_timeout)
         words[W_SHORTEST_LIMIT] = _nanoseconds(shortest_timeout(settings))
         words[W_LEARNS] = int(settings.calc_ft_timeouts)
+        words[W_SAFETY_FACTOR] = min(int(1000 * settings.safety_factor), STEP_MAX)
 
     def note_group(self, timeout_s: float) -> None:
         """Record the timeout of a new NCCL process group in the heartbeat page, which keeps the shortest one."""

@@ -11,6 +11,8 @@ The controller learns timeouts from these durations. Each section name has a his
 4. Time in a pause is excluded.
 """
 
+from time import monotonic_ns
+
 from ...protocol.config.section_limits import BETWEEN_HEARTBEATS, ENOUGH, OUTSIDE, SeenTime
 from .beat_page import (
     MAX_SECTIONS,
@@ -85,6 +87,27 @@ def seen_times(page: BeatPage, returned_ns: int = 0) -> tuple[int, tuple[SeenTim
     return words[W_WORLD], tuple(each for each in found if each.count or each.first_s)
 
 
+def longest_times(page: BeatPage) -> dict[str, float]:
+    """Return an upper bound of this process's durations so far in seconds, by section or by their timeout's setting."""
+    words = page.words
+    outside = max(words[W_OUTSIDE], words[W_FIRST_OUTSIDE])
+    if words[W_LEFT] and words[W_DEPTH] == 0:
+        outside = max(outside, monotonic_ns() - max(words[W_LEFT], words[W_RESUMED]))
+    longest = {
+        "rank_out_of_section_timeout": outside,
+        "initial_rank_heartbeat_timeout": words[W_FIRST_GAP],
+        "rank_heartbeat_timeout": words[W_GAP],
+    }
+    for number in range(MAX_SECTIONS):
+        used = [bucket for bucket in range(TIME_STEPS) if words[W_TIMES + number * TIME_STEPS + bucket]]
+        longest[page.section_name(number)] = max(SHORT_NS, words[W_FIRST + number], *map(_upper_bound, used))
+    return {name: took / 1e9 for name, took in longest.items()}
+
+
+def _upper_bound(bucket: int) -> int:
+    return int(2 ** ((_FIRST_BUCKET + bucket) / 2))
+
+
 def _seen_of(words: "memoryview[int]", number: int, name: str) -> SeenTime:
     count = words[W_ENTRIES + number] - WARM_UP
     left_out = max(count // 100, int(count >= ENOUGH))
@@ -92,7 +115,7 @@ def _seen_of(words: "memoryview[int]", number: int, name: str) -> SeenTime:
     for bucket in reversed(range(TIME_STEPS)):
         left_out -= words[W_TIMES + number * TIME_STEPS + bucket]
         if left_out < 0:
-            usual = int(2 ** ((_FIRST_BUCKET + bucket) / 2))  # the bucket's upper bound, to err on the long side
+            usual = _upper_bound(bucket)  # to err on the long side
             break
     return _seen(name, count, usual, words[W_FIRST + number])
 

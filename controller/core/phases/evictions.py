@@ -1,7 +1,8 @@
 """Evictions: the cluster sends SIGTERM to an agent to take its node away, and the job continues without that node.
 
 Rules:
-1. The agent decides whether its SIGTERM is an eviction (`on_sigterm`), and marks its stop request.
+1. The agent decides whether its SIGTERM is an eviction (`on_sigterm`), and marks its stop request. Slurm signals
+   all processes of a node, so there the controller's own SIGTERM counts as that of its node's agents.
 2. A cluster that ends a whole job signals all its agents, but not at the same instant. Requests are therefore collected
    for GATHER_S while the ranks train on. If no agent would remain, the job stops as on any other stop request.
 3. Otherwise the nodes are drained in a planned restart (`planned_restart.py`). Unlike `perdure drain`, an eviction
@@ -11,13 +12,15 @@ Rules:
 
 from collections.abc import Iterable
 
+from msgspec.structs import replace
+
 from ....protocol.names import AgentName
 from ..policies.stops import stopping
 from ..state import wording
 from ..state.events import StopAsked
 from ..state.job_state import JobState
 from ..state.phase import ENDING, JobPhase, Timer
-from ..state.roster import ALIVE, SlotRecord
+from ..state.roster import ALIVE, AgentRecord, SlotRecord
 from . import planned_restart
 
 GATHER_S = 1.0
@@ -26,13 +29,26 @@ GATHER_S = 1.0
 
 def on_stop_request(job: JobState, event: StopAsked) -> None:
     """Record an eviction, or handle any other request to stop the job."""
-    agent = job.roster.agents.get(AgentName(event.agent)) if event.drains else None
-    if agent is None or job.stop.request is not None or job.phase in ENDING:
+    agents = _evicted_by(job, event)
+    if not agents or job.stop.request is not None or job.phase in ENDING:
         stopping.on_request(job, event)
-    elif not agent.evicted:  # an agent resends its request after a failover
-        agent.evicted = True
-        job.evictions[agent.name] = event
-        job.timers.setdefault(Timer.EVICTION, job.now + GATHER_S)
+        return
+    for agent in agents:
+        if not agent.evicted:  # an agent resends its request after a failover
+            agent.evicted = True
+            job.evictions[agent.name] = replace(event, agent=agent.name)
+            job.timers.setdefault(Timer.EVICTION, job.now + GATHER_S)
+
+
+def _evicted_by(job: JobState, event: StopAsked) -> list[AgentRecord]:
+    if not event.drains:
+        return []
+    if event.agent:
+        agent = job.roster.agents.get(AgentName(event.agent))
+        return [] if agent is None else [agent]
+    if not job.is_in_slurm or job.settings.on_sigterm == "stop":
+        return []
+    return [agent for agent in job.roster.on_node(job.node) if agent.is_evictable and not agent.lost]
 
 
 def decide(job: JobState) -> bool:

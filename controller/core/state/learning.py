@@ -11,6 +11,7 @@ Runs are similar if they have the same program, world size and configured timeou
 """
 
 from collections.abc import Callable, Iterator, Mapping
+from dataclasses import dataclass, field
 from functools import partial
 
 from ....protocol.config.knobs import OFF, show
@@ -24,6 +25,15 @@ MIN_CHANGE = 0.1
 """Changes smaller than this fraction of the timeout are ignored."""
 
 
+@dataclass(slots=True)
+class CalculatedTimeout:
+    """One timeout that the ranks of a round have calculated."""
+
+    ranks: set[int] = field(default_factory=set[int])
+    longest_s: float = 0.0
+    applied_s: float = 0.0
+
+
 class Learning:
     """This job's measured durations of sections and heartbeat intervals, and the timeouts learned by earlier runs."""
 
@@ -33,6 +43,15 @@ class Learning:
         self._seen: dict[int, dict[str, SeenTime]] = {}
         """Measured durations, by world size and name."""
         self._group_timeout_s = OFF
+        self._calculated: dict[str, CalculatedTimeout] = {}
+        self._calculated_round = -1
+
+    def calculated(self, round: int, name: str) -> CalculatedTimeout:
+        """Return the record of a timeout in the latest round, and forget those of earlier rounds."""
+        if round != self._calculated_round:
+            self._calculated_round = round
+            self._calculated = {}
+        return self._calculated.setdefault(name, CalculatedTimeout())
 
     def take(self, times: SectionTimes) -> None:
         """Merge an agent's measured durations of sections and heartbeat intervals."""

@@ -138,6 +138,7 @@ class AgentRecord:
         self.arguments = hello.arguments
         self.framework = hello.framework
         self.is_framework_detected = hello.is_framework_detected
+        self.is_evictable = hello.is_evictable
         self.has_nvml = hello.has_nvml
         self.can_probe = hello.can_probe
         self.import_advice = hello.import_advice

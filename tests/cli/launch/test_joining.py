@@ -95,11 +95,16 @@ def test_perdure_keys_prints_keys_or_writes_a_private_file_once(tmp_path, capsys
         ({}, (1, 2), True, 30),
         (POD, (2, 2), True, 600),
         (POD | SLURM, (1, 2), False, "auto"),
+        (SLURM | {"SLURM_JOB_NUM_NODES": "2"}, (1, 2), False, "auto"),
+        (SLURM | {"SLURM_JOB_NUM_NODES": "1"}, (1, 2), True, "auto"),
+        (SLURM | {"SLURM_JOB_NUM_NODES": "1", "SLURM_ARRAY_JOB_ID": "7"}, (1, 2), True, 600),
     ],
 )
 def test_the_defaults_depend_on_the_cluster(environ, nnodes, evictable, wait):
     def timeout(settings, alone):
-        return cluster_defaults.with_replacement_timeout(settings, environ, alone=alone).replacement_timeout
+        return cluster_defaults.with_replacement_timeout(
+            settings, environ, agents=1 if alone else 2
+        ).replacement_timeout
 
     assert cluster_defaults.is_evictable(environ, nnodes) == evictable
     assert (timeout(Settings(), False), timeout(Settings(), True)) == (wait, "auto")

@@ -49,6 +49,7 @@ def folder(tmp_path, monkeypatch):
 
 
 WORKS = {
+    "ft-safety-factor": ("2.5", lambda found: found.settings.safety_factor == 2.5),
     "nnodes": ("2:3", lambda it: (torchrun_options.min_agents(it.args), it.args.agents) == (2, 3)),
     "nproc-per-node": ("3", lambda it: it.args.nproc == 3),
     "rdzv-backend": ("c10d", lambda it: not it.args.endpoint),
@@ -94,7 +95,6 @@ WORKS = {
 IGNORED = {
     "master-port": "29500",
     "ft-restart-policy": "min-healthy",
-    "ft-safety-factor": "5.0",
     "ft-ignore-missing-cfg": None,
     **dict.fromkeys(
         """
@@ -109,6 +109,7 @@ IGNORED = {
         ft-log-aggregator-count ft-log-leaf-max-queue-chunks ft-log-server-log-prefix
         ft-log-server-graceful-shutdown-timeout ft-attribution-endpoint ft-attribution-startup-timeout
         ft-attribution-llm-api-key-file ft-attribution-llm-base-url ft-attribution-llm-model
+        ft-attribution-compute-timeout
         ft-attribution-analysis-backend ft-attribution-stop-action ft-attribution-log-level ft-attribution-export-url
         ft-cycle-info-dir ft-cycle-info-job-id ft-use-infra-group-rank
         ft-timeout-dump-enabled ft-timeout-dump-tools ft-timeout-dump-sections ft-timeout-dump-local-root
@@ -251,8 +252,24 @@ def test_virtual_local_ranks_need_an_unmodified_script_and_enough_gpus(plain, vi
         torchrun_options.check_virtual_local_rank(args, {"CUDA_VISIBLE_DEVICES": visible}, is_unmodified=plain)
 
 
-def test_the_safety_factor_applies_to_learned_timeouts():
-    assert Line("--ft-safety-factor=2.5 t.py", PERDURE_CALC_FT_TIMEOUTS="true").settings.safety_factor == 2.5
+@pytest.mark.parametrize(
+    ("line", "environ", "active"),
+    [
+        ("--ft-cycle-info-dir=cycles", {}, 8),
+        ("--ft-no-restart-exit-code=9", {}, 8),
+        ("--ft-timeout-dump-enabled=true", {}, 8),
+        ("--ft-rdzv-impl=barrier", {}, 8),
+        ("--ft-cycle-info-dir=cycles", {"PERDURE_ACTIVE_WORLD_SIZE": "12"}, 12),
+        ("--ft-cycle-info-dir=cycles --ft-rdzv-impl=legacy", {}, None),
+        (
+            "--ft-rank-heartbeat-timeout=60 --ft-log-level=INFO --ft-restart-policy=any-failed --term-timeout=9",
+            {},
+            None,
+        ),
+    ],
+)
+def test_a_range_has_hot_spares_with_the_options_of_a_newer_ft_launcher(line, environ, active):
+    assert Line(f"--nnodes=2:3 --nproc-per-node=4 {line} t.py", **environ).settings.active_world_size == active
 
 
 LINES = {

@@ -8,8 +8,6 @@ from pathlib import Path
 from time import monotonic
 from typing import Any
 
-import pytest
-
 from perdure.protocol.messages.agent_rank import HoldSteps, Returned
 from perdure.protocol.settings import Settings
 from perdure.worker_runtime.agent.machine.hang import Limits, check_hang, progress_of
@@ -204,24 +202,17 @@ def run(folder, act=lambda step: None):
 """
 
 
-@pytest.mark.parametrize("learns", [True, False])
-def test_megatron_s_calls(tmp_path: Path, learns: bool) -> None:
-    source = f"{MEGATRON}\npause(run({str(tmp_path)!r}))\npause(run({str(tmp_path)!r}))\n"
-    with script(source, Settings(calc_ft_timeouts=learns)) as run:
-        (shown,) = run.next()
-        assert "section={'setup': 600.0, 'step': 180.0, 'checkpointing': 420.0}, out_of_section=300.0" in shown
-        state = json.loads((tmp_path / "ft_state.json").read_text())["current_timeouts"]
-        assert run.go_on() == [shown], "the state of the run before changes no limit"
-        assert run.hangs(1e6) == ""
-        run.rank.send(HoldSteps(0))
-        _, _, stderr = run.rank.end()
-    if learns:
-        assert state["section"]["calculated_sections"] == ["checkpointing", "setup", "step"]
-        assert state["section"]["section"]["step"] == 180.0
-        assert stderr == ""
-    else:
-        assert state == {}
-        assert stderr.count("pass --calc-ft-timeouts to let perdure learn them") == 1
+def test_megatron_s_calls_calculate_timeouts_that_the_next_run_loads(tmp_path: Path) -> None:
+    source = f"{MEGATRON}\nprint(run({str(tmp_path)!r}))\nprint(run({str(tmp_path)!r}))\n"
+    with trainer(HEAD + source, settings=Settings()) as rank:
+        code, stdout, stderr = rank.end()
+    first, second = stdout.splitlines()
+    assert (code, stderr) == (0, "")
+    assert "section={'setup': 600.0, 'step': 180.0, 'checkpointing': 420.0}, out_of_section=300.0" in first
+    assert "is_out_of_section_calculated=True" in second
+    state = json.loads((tmp_path / "ft_state.json").read_text())["current_timeouts"]["section"]
+    assert state["calculated_sections"] == ["checkpointing", "setup", "step"]
+    assert 0 < state["section"]["step"] < 180.0
 
 
 def test_a_client_lasts_for_all_rounds_of_a_resilient_function() -> None:

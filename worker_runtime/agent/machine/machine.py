@@ -85,6 +85,7 @@ class AgentMachine:
         """
         self._grace_end = GraceEnd(in_batch_job=in_batch_job)
         self._is_evictable = evictable
+        self._in_batch_job = in_batch_job
         self._agent = agent
         self._indices = range(first_index, first_index + slots)
         self._outbox = Outbox()
@@ -343,12 +344,14 @@ class AgentMachine:
         name = signal.Signals(number).name
         code = code_of_signal(number)
         is_warning = number in WARNINGS
+        drains = number == signal.SIGTERM and self._drains_at_sigterm
         if slot is not None:
+            # Slurm signals all processes of a node, in any order.
+            drains = drains and self._in_batch_job
             # One signal to a job reaches many of its ranks, which must not count as repeated requests.
-            return self.stop(code, f"{name} to rank {slot}", now, warns=is_warning, forces=False)
+            return self.stop(code, f"{name} to rank {slot}", now, warns=is_warning, forces=False, drains=drains)
         if self._grace_end.matches(number, now):
             return []
-        drains = number == signal.SIGTERM and self._drains_at_sigterm
         return self.stop(code, f"{name} to agent {self._agent}", now, warns=is_warning, drains=drains)
 
     @property

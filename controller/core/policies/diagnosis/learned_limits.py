@@ -1,7 +1,14 @@
-"""Applies the section and heartbeat timeouts that earlier runs have learned, and stores those of this run."""
+"""Applies the section and heartbeat timeouts that earlier runs have learned, and stores those of this run.
+
+The timeouts that a script calculates replace them until the end of its round. Each applies once all ranks have sent it,
+because a slower rank may still be in the work that it covers, and then only rises.
+"""
+
+from msgspec.structs import replace
 
 from .....protocol.config.knobs import show
-from .....protocol.config.section_limits import LearnedLimits, limit_set
+from .....protocol.config.section_limits import OTHERS, LearnedLimits, limit_set, limits_in
+from .....protocol.control.script_requests import CalculatedTimeouts
 from .....protocol.faults import Fault
 from .....protocol.host.text import counted
 from .....protocol.log_events.job import LearnedEvent, LimitsEvent
@@ -9,10 +16,39 @@ from .....protocol.messages.controller_agent import SectionTimes
 from ...state.blame import HANGS
 from ...state.commands import KeepLimits
 from ...state.job_state import JobState
+from ...state.learning import MIN_CHANGE
+from ...state.phase import IN_THE_FUNCTION
+
+LEAST_CALCULATED_S = 5.0
+"""ft_launcher checks its timeouts at this interval, so scripts get away with shorter ones there."""
 
 
 def on_times(job: JobState, times: SectionTimes) -> None:
     job.learning.take(times)
+
+
+def on_calculated(job: JobState, event: CalculatedTimeouts) -> None:
+    """Apply the timeouts that all ranks of the round have calculated."""
+    round = job.round
+    if event.round != round.index or job.phase not in IN_THE_FUNCTION:
+        return
+    known = {*job.settings.section_timeouts, *OTHERS}
+    changed: dict[str, float] = {}
+    for name in sorted(event.limits.keys() & known):
+        timeout = job.learning.calculated(round.index, name)
+        timeout.ranks.add(event.rank)
+        timeout.longest_s = max(timeout.longest_s, event.limits[name], LEAST_CALCULATED_S)
+        # Small rises are left out, because each change goes to all agents.
+        if len(timeout.ranks) >= round.size and timeout.longest_s > timeout.applied_s * (1 + MIN_CHANGE):
+            timeout.applied_s = timeout.longest_s
+            changed[name] = timeout.longest_s
+    if not changed:
+        return
+    limits = round.limits or limits_in(job.settings, round.assignments[0].agent.program, round.size)
+    round.limits = replace(limits, limits=limits.limits | changed)
+    job.touch_all()
+    listed = ", ".join(f"{name} {limit:.1f} s" for name, limit in changed.items())
+    job.log(LimitsEvent(f"timeouts that the script has calculated: {listed}"))
 
 
 def apply(job: JobState, before: LearnedLimits | None) -> None:
@@ -35,7 +71,7 @@ def discard_after_hang(job: JobState, cause: Fault) -> None:
 
     The apparent hang may be work that earlier runs never reached, such as an evaluation after many hours.
     """
-    if job.round.limits is None or cause.kind not in HANGS:
+    if job.round.limits is None or not job.learning.known or cause.kind not in HANGS:
         return
     job.learning.known = ()
     job.log(LimitsEvent("a rank hung while learned timeouts were in use: switching to the configured timeouts"))

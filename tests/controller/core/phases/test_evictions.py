@@ -184,3 +184,17 @@ def test_an_unmodified_script_that_exits_with_0_on_sigterm_is_not_complete():
     core.returns("n0/0")
     core.report("n1/0", phase=SlotPhase.RETURNED, exit_code=-15)
     assert (core.phase, core.logged("fault"), core.logged("complete")) == (JobPhase.PLANNING, [], [])
+
+
+@pytest.mark.parametrize(("is_evictable", "drains"), [(True, True), (False, False)])
+def test_under_slurm_the_controllers_own_sigterm_drains_an_evictable_node(is_evictable, drains):
+    core = CoreHarness((1, 1, 1)).form()
+    state = core.job.state
+    state.is_in_slurm = True
+    state.node = state.roster.agents["n0"].node
+    state.roster.agents["n0"].is_evictable = is_evictable
+    core.do(StopAsked(143, "SIGTERM to the controller", drains=True))
+    evict(core, "n0")
+    core.wait()
+    assert (state.stop.request is None) == drains
+    assert core.order("n0").drained == drains

@@ -16,8 +16,8 @@ from perdure.worker_runtime.agent.machine.reconcile import JobTerms
 RUN = Directive(0, Phase.RUN, world_size=2)
 
 
-def running(on_sigterm="auto", *, evictable=True, directive=RUN):
-    agent = AgentMachine("n0", JobTerms("job", Settings()), 1, evictable=evictable)
+def running(on_sigterm="auto", *, evictable=True, in_batch_job=False, directive=RUN):
+    agent = AgentMachine("n0", JobTerms("job", Settings()), 1, evictable=evictable, in_batch_job=in_batch_job)
     agent.start(0.0)
     agent.welcomed(1, Settings(on_sigterm=on_sigterm))
     agent.directed(1, directive, 0.0)
@@ -91,3 +91,8 @@ def test_a_late_node_that_cannot_run_ranks_ends_only_itself():
     agent, requests = objecting(RUN)
     assert requests == []
     assert (agent.directive.phase, agent.directive.code) == (Phase.END, ExitCode.USAGE)
+
+
+def test_in_a_batch_job_a_rank_may_get_the_signal_first():
+    agent = running(in_batch_job=True)
+    assert drains(agent.signalled(signal.SIGTERM, "n0/0", 1.0)) == [True]

@@ -7,6 +7,7 @@ from perdure.controller.core.state.commands import KeepLimits
 from perdure.controller.core.state.events import Opened
 from perdure.controller.core.state.phase import JobPhase
 from perdure.protocol.config.section_limits import LearnedLimits, SeenTime, limits_in
+from perdure.protocol.control.script_requests import CalculatedTimeouts
 from perdure.protocol.faults import FaultKind
 from perdure.protocol.messages.controller_agent import SectionTimes, SlotPhase
 from perdure.protocol.settings import Settings
@@ -102,3 +103,20 @@ def test_a_hang_restores_the_configured_timeouts() -> None:
     core.settle()
     assert (core.phase, core.index, core.order("n0").limits) == (JobPhase.RUNNING, 1, None)
     assert "switching to the configured timeouts" in core.logged("limits")[-1]
+
+
+def test_calculated_timeouts_apply_once_all_ranks_have_sent_them_and_last_for_the_round() -> None:
+    core = CoreHarness((2,), msgspec.structs.replace(RANK, rank_heartbeat_timeout=float("inf"))).form()
+    core.do(CalculatedTimeouts(0, 0, {"rank_heartbeat_timeout": 40.0, "step": 0.1}))
+    assert core.order("n0").limits is None
+    core.do(CalculatedTimeouts(0, 1, {"rank_heartbeat_timeout": 20.0, "step": 0.1}))
+    applied = core.order("n0").limits.applied_to(core.state.settings)
+    assert (applied.rank_heartbeat_timeout, applied.section_timeouts["step"]) == (40.0, 5.0)
+    assert applied.section_timeouts["setup"] == RANK.section_timeouts["setup"]
+    core.do(CalculatedTimeouts(0, 1, {"step": 30.0}))
+    assert core.order("n0").limits.limits["step"] == 30.0
+
+    core.fault("n0/0", FaultKind.SOFT_HANG)
+    core.settle()
+    core.do(CalculatedTimeouts(0, 1, {"step": 90.0}))
+    assert (core.index, core.order("n0").limits) == (1, None)
