@@ -72,7 +72,7 @@ class Settings(msgspec.Struct, frozen=True):
         float | Literal["auto"],
         Knob(
             "Wait this long for a replacement node before ending a job that is too small. auto is 0 under Slurm and on "
-            "a single node, 10 minutes under Kubernetes, and otherwise 30 s.",
+            "a single node, 10 minutes under Kubernetes and for the elements of an array, and otherwise 30 s.",
             Settable.WHILE_RUNNING,
             zero=True,
         ),

@@ -5,6 +5,7 @@ from unittest.mock import Mock
 
 import pytest
 
+from perdure import MonitorStatus
 from perdure.integrations.nvrx import fault_tolerance as ours
 
 from ...faults.conftest import launch, pytest_runtest_makereport  # noqa: F401
@@ -82,9 +83,9 @@ def test_a_script_excludes_its_node_and_then_ends_the_job(launch):  # noqa: F811
     assert job.events("started")[-1].more == {"size": 1, "node": "n0"}
 
 
-def test_the_client_shows_the_timeouts_and_whether_they_are_learned(monkeypatch):
+def test_the_client_shows_the_timeouts_of_the_job(monkeypatch):
     monitor = Mock()
-    monitor.status.return_value = ours.MonitorStatus({"step": 1.0}, 2.0, 3.0, 4.0, True, {"step": 0}, 1)
+    monitor.status.return_value = MonitorStatus({"step": 1.0}, 2.0, 3.0, 4.0, True, {"step": 0}, 1)
     monkeypatch.setattr(ours, "ProgressMonitor", lambda: monitor)
     client = ours.RankMonitorClient()
     assert (client.is_initialized, client.cfg) == (False, None)
@@ -97,8 +98,26 @@ def test_the_client_shows_the_timeouts_and_whether_they_are_learned(monkeypatch)
     with pytest.raises(ours.RankMonitorClientError, match="two heartbeats"):
         client.calculate_and_set_hb_timeouts()
 
-    monitor.status.return_value = ours.MonitorStatus({"step": 1.0}, 2.0, 3.0, 4.0, True, {"step": 2}, 2)
-    assert client.calculate_and_set_hb_timeouts()
-    assert client.calculate_and_set_section_timeouts()
-    assert client.hb_timeouts.were_calculated
-    assert client.section_timeouts.were_calculated
+
+CALCULATES = """
+from perdure.integrations.nvrx.fault_tolerance import RankMonitorClient
+
+client = RankMonitorClient()
+client.init_workload_monitoring()
+assert not client.hb_timeouts.are_valid
+for _ in range(3):
+    client.send_heartbeat()
+assert client.calculate_and_set_hb_timeouts()
+assert client.hb_timeouts.are_valid and "heartbeat" in client.state_dict()["current_timeouts"]
+if not RESTART:
+    time.sleep(600)
+client.shutdown_workload_monitoring()
+"""
+
+
+@pytest.mark.fault
+def test_a_calculated_timeout_ends_a_hang_although_the_job_has_none(launch):  # noqa: F811
+    job = launch(CALCULATES, head=SCRIPT, nproc=2, initial_rank_heartbeat_timeout="off", rank_heartbeat_timeout="off")
+    assert job.wait_end() == 0, job.output()
+    assert "rank_heartbeat_timeout=" in job.output()
+    assert job.log("recovered")
