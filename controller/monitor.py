@@ -26,6 +26,7 @@ from .core.job import Job
 from .core.policies.nodes.stragglers import is_severe
 from .core.policies.stops import stop_cause
 from .core.saves.ownership.framework_failures import describe_stall
+from .core.saves.tracking.lead_time import Pace
 from .core.state.commands import Command, Log
 from .core.state.events import Event, SetbackFound
 from .core.state.phase import IN_THE_FUNCTION
@@ -112,6 +113,13 @@ class JobMonitor:
         if latest is None or latest.round != self._job.state.round.index:
             return -1
         return latest.step
+
+    @property
+    def pace(self) -> Pace | None:
+        """None until a round of this attempt has reported a step."""
+        if self._progress.latest is None:
+            return None
+        return Pace(self.step, self._progress.step_s)
 
     def decided(self, events: Sequence[Event], commands: Sequence[Command], at: float) -> None:
         """Record what the core has made of `events` at the time `at`."""

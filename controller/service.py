@@ -430,7 +430,7 @@ class Controller:
         nursery.start_soon(self._exporter.run)
         nursery.start_soon(self._receiver.stacks.run)
         put = self._inbox.put
-        timing = StopTiming(lambda: lead_time.needed_s(state), lambda: state.stop.request is not None, put)
+        timing = StopTiming(self._lead_before_limit_s, lambda: state.stop.request is not None, put)
         nursery.start_soon(enforce_time_limits, state.settings, began, put, self._warn_of_time_limit, timing)
         if state.is_in_slurm:
             nursery.start_soon(watch_drained_nodes, state, put, self._warn_of_allocation)
@@ -439,6 +439,9 @@ class Controller:
             if not state.round.assignments:
                 nursery.start_soon(run_check, self._options.check_requeue, self._warn_of_allocation)
                 nursery.start_soon(check_spares, state, self._options.check_allocation, self._warn_of_allocation)
+
+    def _lead_before_limit_s(self, total_s: float, left_s: float) -> float:
+        return lead_time.before_limit_s(self._memory.job.state, total_s, left_s, self._monitor.pace)
 
     def _warn_of_time_limit(self, text: str) -> None:
         self._log.line(TimeLimitEvent(text, level="warning"))

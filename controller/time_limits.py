@@ -1,7 +1,7 @@
 """Stops a job at a time limit: the end of its Slurm allocation, or `exit_duration_in_mins`.
 
-Slurm kills a job at its time limit. `preempt_time` seconds earlier, or as early as the measured step and checkpoint
-require, the ranks therefore save a checkpoint and exit, and the job asks to be requeued. The end time is queried again
+Slurm kills a job at its time limit. `preempt_time` seconds earlier, or as early as `core/saves/tracking/lead_time.py`
+asks, the ranks therefore save a checkpoint and exit, and the job asks to be requeued. The end time is queried again
 just before that and at any other stop, because an operator or a preemption can change it. A preempted job also has
 `KillWait` after that end, and Slurm then requeues it.
 """
@@ -21,6 +21,7 @@ from ..protocol.exit_codes import ExitCode
 from ..protocol.host.notes import Warn
 from ..protocol.host.slurm import query_environment, slurm_job
 from ..protocol.settings import Settings
+from .core.policies.stops.stop_deadline import LAST_MOMENT_S
 from .core.state.events import CLOCK, AllocationEnds, StopAsked
 from .core.state.wording import NEAR_TIME_LIMIT
 from .slurm_inquiry import query_job
@@ -35,11 +36,11 @@ RequestStop = Callable[[StopAsked], None]
 class StopTiming:
     """Connects the time limit to the job's state machine.
 
-    needed_s: returns the measured time that a stop needs.
+    needed_s: returns the time that a stop may need, given the seconds until the limit from the start and from now.
     report_end: receives the time that is left, after each query.
     """
 
-    needed_s: Callable[[], float] = lambda: 0.0
+    needed_s: Callable[[float, float], float] = lambda total_s, left_s: 0.0
     is_stopping: Callable[[], bool] = lambda: False
     report_end: Callable[[AllocationEnds], None] = lambda event: None
 
@@ -77,17 +78,24 @@ async def _stop_before_allocation_ends(
 
     def early_s(end: float) -> float:
         """Return how long before `end` to stop. At least half of the allocation is left for training."""
-        return max(lead_s, min(timing.needed_s(), (end - began) / 2)) if lead_s else 0.0
+        if not lead_s:
+            return 0.0
+        needed_s = timing.needed_s(end - began, end - time.time())
+        return max(lead_s, min(needed_s, (end - began) / 2))
 
     end = await query()
     was_stopping = False
     if end is not None and end - began < 2 * lead_s:
-        # Otherwise the job would save a checkpoint and be requeued forever, without training.
+        # A stop would leave hardly any time to train.
         text = (
             f"the allocation ends {end - began:.0f} s after it began, which is less than twice preempt_time={lead_s:g}"
         )
         effect = "the job stops early only at Slurm's --signal, and may then be requeued without having trained"
         warn(f"{text}: {effect}; raise the time limit or lower preempt_time")
+        # The attempt must count as one that has reached its limit, even if it is killed without a signal.
+        while end is not None and (left_s := end - time.time()) > LAST_MOMENT_S:
+            await trio.sleep(left_s - LAST_MOMENT_S * 2 / 3)
+            end = await query()
         return
     while end is not None:
         if (left_s := end - early_s(end) - time.time()) > 0 and timing.is_stopping() == was_stopping:
@@ -98,7 +106,7 @@ async def _stop_before_allocation_ends(
         if end is not None and time.time() >= end - early_s(end):
             text = f"the allocation ends at {datetime.fromtimestamp(end):%H:%M:%S}"
             if early_s(end) > lead_s:
-                text += f", and a step and a checkpoint need up to {timing.needed_s():.0f} s"
+                text += f", and a step and a checkpoint may need {early_s(end):.0f} s"
             stop(StopAsked(int(ExitCode.REQUEUE), f"{NEAR_TIME_LIMIT} ({text})", CLOCK))
             return
 

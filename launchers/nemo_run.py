@@ -19,6 +19,7 @@ recipe without an `ft` block, and on a script with only argparse options. So the
 # pyright: reportUnknownVariableType=false, reportUnknownMemberType=false, reportUnknownArgumentType=false
 # pyright: reportUnknownParameterType=false, reportAttributeAccessIssue=false
 
+import math
 import os
 import re
 import shlex
@@ -32,7 +33,7 @@ import nemo_run as run
 
 from ..protocol.control.script_requests import PLUGIN_OVERRIDES
 from ..protocol.errors import PerdureError
-from ..protocol.settings import KNOBS
+from ..protocol.settings import KNOBS, Settings
 from .batch_script import LAST, srun_function
 
 PYTHON = re.compile(r"(\S*/)?python[\d.]*")
@@ -101,7 +102,8 @@ class PreemptionPlugin(run.Plugin):
     This plugin also runs the task under perdure, with or without `FaultTolerancePlugin`.
 
     Args:
-        preempt_time: Seconds before the time limit at which the job starts to save and exit.
+        preempt_time: Seconds before the time limit at which the job starts to save and exit. By default, that is 60,
+            or more if the job's checkpoints may need it.
         enable_exit_handler: If False, perdure does not handle the preemption signal in ranks. Use this for scripts that
             handle it themselves.
         enable_exit_handler_for_data_loader: If False, the signal kills DataLoader workers, so their ranks fail before
@@ -117,7 +119,7 @@ class PreemptionPlugin(run.Plugin):
         >>> run.run(task, executor=executor, plugins=[PreemptionPlugin(preempt_time=120)])
     """
 
-    preempt_time: int = 60
+    preempt_time: int | None = None
     enable_exit_handler: bool = True
     enable_exit_handler_for_data_loader: bool = True
     script_args_converter_fn: Callable[[Any], list[str]] | None = None
@@ -125,8 +127,12 @@ class PreemptionPlugin(run.Plugin):
 
     def setup(self, task: "run.Partial | run.Script", executor: "run.Executor") -> None:
         check_executor(executor)
-        executor.signal = f"B:USR1@{self.preempt_time}"
-        export_settings(executor, preempt_time=self.preempt_time, exit_signal_handler=self.enable_exit_handler)
+        notice_s = math.ceil(Settings().preempt_time)
+        if self.preempt_time is not None:
+            notice_s = self.preempt_time
+            export_settings(executor, preempt_time=self.preempt_time)
+        executor.signal = f"B:USR1@{notice_s}"
+        export_settings(executor, exit_signal_handler=self.enable_exit_handler)
         overrides: dict[str, bool] = {}
         if self.enable_exit_handler:
             export_settings(executor, exit_signal_handler_for_dataloader=self.enable_exit_handler_for_data_loader)

@@ -46,7 +46,8 @@ class ExitCode(IntEnum):
     """A straggler was detected, and `on_straggler` is `stop`."""
     NOT_STORED = 99
     """The job would have exited with 0, but the checkpoint of its last step is missing or its latest checkpoint has
-    failed. `require_stored=false` gives 0 instead."""
+    failed. `require_stored=false` gives 0 instead. It also ends a job whose attempts keep reaching their time limit
+    without storing a step."""
     HANGUP = 129
     """SIGHUP: the terminal was closed. Under nohup the signal is ignored and the job continues."""
     INTERRUPTED = 130

@@ -65,6 +65,8 @@ def past_of(directory: RunDirectory, logbook: Logbook) -> AttemptCarryover:
         counts = last_attempt / directory.counts.name
         if os.path.exists(last_attempt / STEP_DIRECTORY / KILLED):
             return _after_kill(decode_versioned(read_limited(counts), StoredCounts, counts), end)
+        if end.code == ExitCode.TERMINATED and counts.exists():
+            return decode_versioned(read_limited(counts), StoredCounts, counts).past.of_stops
         if end.code not in (*REQUEUE_CODES, *REJECTED_RESULT_CODES):
             return AttemptCarryover()
         journal = last_attempt / directory.journal.name

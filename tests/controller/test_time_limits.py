@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 import trio
 
+from perdure.controller.core.policies.stops.stop_deadline import LAST_MOMENT_S
 from perdure.controller.core.state.events import StopAsked
 from perdure.controller.time_limits import CLOCK, StopTiming, enforce_time_limits
 from perdure.protocol.settings import Settings
@@ -57,9 +58,13 @@ def test_the_stop_request_follows_an_extended_allocation(slurm: Path) -> None:
 
 
 def test_an_allocation_too_short_for_preempt_time_warns_instead_of_requeueing(slurm: Path) -> None:
-    slurm.write_text(stamp(time.time() + 50))
-    requests, (warning,) = run_time_limits(Settings(preempt_time=60.0), time.time())
+    slurm.write_text(stamp(time.time() + 5))
+    requests, warnings, ends = [], [], []
+    timing = StopTiming(report_end=ends.append)
+    trio.run(enforce_time_limits, Settings(), time.time(), requests.append, warnings.append, timing)
+    (warning,) = warnings
     assert requests == []
+    assert ends[-1].left_s <= LAST_MOMENT_S
     assert warning == Mentions("which is less than twice preempt_time=60", "only at Slurm's --signal")
 
 
@@ -84,9 +89,9 @@ def test_exit_duration_in_mins_stops_the_job_with_code_0(monkeypatch: pytest.Mon
 def test_a_slow_checkpoint_moves_the_stop_forward(slurm: Path) -> None:
     slurm.write_text(stamp(time.time() + 300))
     requests, ends = [], []
-    timing = StopTiming(needed_s=lambda: 400.0, report_end=ends.append)
+    timing = StopTiming(needed_s=lambda total_s, left_s: 400.0, report_end=ends.append)
     trio.run(enforce_time_limits, Settings(), time.time() - 1000, requests.append, pytest.fail, timing)
-    assert "a step and a checkpoint need up to 400 s" in requests[0].reason
+    assert "a step and a checkpoint may need 400 s" in requests[0].reason
     assert 60 < ends[-1].left_s <= 300
 
 

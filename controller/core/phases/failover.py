@@ -50,6 +50,8 @@ def on_opened(job: JobState, event: Opened) -> None:
         job.retries.follow(past)
         job.budget.inherit(past.rank_faults, past.restarts or past.carried_restarts, past.certain_progress)
         job.speeds.inherited_stop_s = job.speeds.next_stop_s = past.stop_s
+        job.speeds.is_measured = past.is_measured
+        job.speeds.unfinished_stop_s = job.speeds.next_unfinished_stop_s = past.unfinished_stop_s
         job.diagnoses.inherit(past.cases)
         job.training.skips = past.skips
         chaos.simulate(job, was_injected=past.simulated)

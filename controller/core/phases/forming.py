@@ -13,6 +13,7 @@ from ..agents import sizing
 from ..agents.intake import exit_status
 from ..agents.links import log_newcomers
 from ..policies.processes import preview
+from ..policies.retries import unstored_attempts
 from ..saves import orders
 from ..saves.ownership import directories, training
 from ..saves.resume.resume_wait import INVENTORY_TIMEOUT_S, give_up_inventories
@@ -78,6 +79,9 @@ def start_after_elastic_wait(job: JobState) -> bool:
 
 def start_when_complete(job: JobState) -> bool:
     """Start the first round once all ranks are ready and the checkpoint inventories are known."""
+    # This does not wait for the ranks, whose start may be what takes too long.
+    if job.roster.agents_not_lost() >= max(job.expected, 1) and unstored_attempts.end_if_limit_was_passed(job):
+        return True
     if job.awaits_reconnection or not _is_complete(job):
         job.disarm(Timer.STOCK)  # this timer runs only while nothing else is missing
         return False
@@ -162,6 +166,8 @@ def _inventories_done(job: JobState) -> bool:
 def _begin(job: JobState) -> bool:
     """Leave FORMING: plan the first round, unless the retries are used up or the training is another job's."""
     log_newcomers(job)
+    if unstored_attempts.end_if_limit_was_passed(job):
+        return True
     if outcome := job.retries.judge_killed_attempt(job.settings.num_job_retries_on_failure):
         may_train, text = outcome
         if not may_train:

@@ -351,6 +351,9 @@ def _complete(
 def _count_as_saved(job: JobState, record: CheckpointRecord, tier: Tier) -> None:
     """A standby checkpoint counts as tried only now, because the job gives up those that it does not need."""
     job.saves.tallies[tier].note(record.function, record.step, tried=record.kind is CheckpointKind.STANDBY, saved=True)
+    is_resumed_step = job.is_of_round(record.save) and record.step == job.round.resumed_step
+    if tier is outcomes.storing_tier(job) and not is_resumed_step:
+        job.retries.has_stored = True
 
 
 def _complete_locally(job: JobState, record: CheckpointRecord, *, is_of_round: bool) -> None:
@@ -396,7 +399,7 @@ def _measure(job: JobState, record: CheckpointRecord, tier: Tier) -> None:
         speeds.note_written(job, tier, on.write_s)
     spills.note_complete(job, record, tier)  # the next spill depends on that speed
     if job.settings.save is None:
-        lead_time.note_stored(job, on.seconds)
+        lead_time.note_own_checkpoint(job, on.seconds)
 
 
 # ---- failed and damaged shards --------------------------------------------------------------------------------
@@ -689,7 +692,7 @@ def _note_new_commit(job: JobState, record: CheckpointRecord, report: SaveReport
     node_failures.note_committed(job, record.save)
     if record.ours:
         _count_as_saved(job, record, Tier.DURABLE)
-        lead_time.note_stored(job, record.durable.seconds + report.seconds)
+        lead_time.note_own_checkpoint(job, record.durable.seconds + report.seconds)
     # Extra checkpoints do not accumulate, and none follows the last one.
     if record.ours and not record.is_extra and not record.is_last:
         disk_space.note_commit(job, record.step, record.durable.nbytes, report.free_bytes)

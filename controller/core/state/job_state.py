@@ -13,7 +13,7 @@ from msgspec import field
 from msgspec.structs import replace
 
 from ....protocol.checkpoints import SaveId
-from ....protocol.control.script_requests import CommandLimits
+from ....protocol.control.script_requests import CommandLimits, FrameworkSave
 from ....protocol.exit_codes import POLICY_CODES, ExitCode
 from ....protocol.faults import ExpiredTimeout, Fault
 from ....protocol.log_events.base import LogEvent
@@ -118,6 +118,7 @@ class StopState(msgspec.Struct):
     cause: str | None = None
     """Why Slurm has sent the signal behind `request`, if that is known; see `policies/stops/stop_cause.py`."""
     awaits_cause: bool = False
+    is_preemption: bool = False
     held_effect: str | None = None
     """The end of the stop's first log line, while that waits for the cause."""
     held_step: StopStepEvent | None = None
@@ -146,6 +147,9 @@ class StopState(msgspec.Struct):
     """When one of them last did."""
     review_at: float = 0.0
     """When to check again whether the last checkpoint will meet the deadline."""
+    has_begun_save: bool = False
+    has_stored_step: bool = False
+    """These two follow the checkpoint of `request`; see `saves/tracking/lead_time.py`."""
     saves_last: bool = False
     """Whether the job ends as soon as the checkpoints in progress are done, without waiting for the ranks."""
     last_saves: set[int] = set()
@@ -244,6 +248,8 @@ class JobState(msgspec.Struct):
     speeds: Speeds = field(default_factory=Speeds)
     ends_at: float | None = None
     """When the scheduler kills the job, on the current controller's clock; None if that is unknown."""
+    is_at_time_limit: bool = False
+    """Whether the end of the allocation ends this attempt; see `policies/stops/stop_cause.py`."""
     training: TrainingState = field(default_factory=TrainingState)
     resumes: JobResumes = field(default_factory=JobResumes)
     budget: Budget = field(default_factory=Budget)
@@ -372,6 +378,39 @@ class JobState(msgspec.Struct):
         return self.settings.save is not None or self.has_local_tier
 
     @property
+    def tracks_checkpoints(self) -> bool:
+        """Whether the job would learn of a checkpoint of its training. A script may also save without a report."""
+        script = self.script
+        if self.unmodified_script or self.round.is_unmodified_script:
+            return False
+        if self.settings.trainer_save_dir is not None or script.own_saves_round >= 0 or script.framework_step >= 0:
+            return True
+        if self.keeps_saves:
+            return True
+        # A framework's script may name its directory only when its training begins.
+        return script.phase.round < 0 and any(agent.framework for agent in self.roster.agents.values())
+
+    @property
+    def is_unstored_attempt(self) -> bool:
+        """Whether this attempt counts as a retry if it ends now; see `policies/retries/unstored_attempts.py`."""
+        if self.retries.has_stored or self.stop.is_preemption:
+            return False
+        if self.retries.has_failed_to_store:
+            return True
+        return self.is_at_time_limit and self.tracks_checkpoints and not self._may_save_unseen
+
+    @property
+    def _may_save_unseen(self) -> bool:
+        """Whether a hand-written loop has trained without any use of the job's checkpoints."""
+        script = self.script
+        if not self.round.assignments or self.round.resumes_from is not None:
+            return False
+        if script.phase.round >= 0 or script.own_saves_round >= 0 or self.settings.trainer_save_dir is not None:
+            return False
+        has_saved = self.stop.has_begun_save or any(each.is_attempted for each in self.outcomes.values())
+        return not has_saved and max(self.budget.furthest_step, self.round.highest_step(), self.stop.step - 1) > 0
+
+    @property
     def age_s(self) -> float:
         """The time since the attempt began. Unlike `now`, it continues across a failover."""
         return self.now - self.began
@@ -384,6 +423,14 @@ class JobState(msgspec.Struct):
         if times.ran_s or times.runs_since is None or is_on_former_clock:
             return times.ran_s
         return max(self.now - times.runs_since, 0.0)
+
+    @property
+    def pending_save(self) -> FrameworkSave | None:
+        """The framework's oldest unfinished save in the current round."""
+        pending = self.script.pending_save
+        if pending is None or pending.round != self.round.index:
+            return None
+        return pending
 
     @property
     def command_limits(self) -> CommandLimits:
@@ -466,7 +513,18 @@ class JobState(msgspec.Struct):
         retries = self.retries.for_next_attempt(self._reached, progress.restarts, stopped_after_s=stopped_after_s)
         cases = self.diagnoses.for_next_attempt()
         retries = replace(retries, skips=self.training.skips, benched=tuple(self.benched_nodes))
-        return replace(retries, simulated=self.chaos.has_simulated, cases=cases, stop_s=self.speeds.next_stop_s)
+        unstored_stops = 0
+        if not self.retries.has_stored:
+            unstored_stops = self.retries.unstored_before + self.is_unstored_attempt
+        return replace(
+            retries,
+            simulated=self.chaos.has_simulated,
+            cases=cases,
+            unstored_stops=unstored_stops,
+            stop_s=self.speeds.next_stop_s,
+            is_measured=self.speeds.is_measured,
+            unfinished_stop_s=self.speeds.next_unfinished_stop_s,
+        )
 
     @property
     def is_last_round(self) -> bool:

@@ -54,11 +54,11 @@ class AttemptCarryover(msgspec.Struct, frozen=True, omit_defaults=True):
     rolled_back_to: the `ckpt_step` and `rollback_id` since which `step` is counted, if any.
     carried_restarts: the restarts without progress of an attempt that was stopped, as by its time limit. The next
         attempt continues this count, because a slow crash loop may never use up its restarts in one allocation.
-    stop_s: the measured time that a stop needs; 0 if `preempt_time` is enough.
+    stop_s, is_measured, unfinished_stop_s: how long a stop needs; see `Speeds`.
     first_errors: the signatures of recent errors, each with the step that was restored before its first occurrence.
     exclusions: the exclusions of nodes that no progress has confirmed yet.
     was_killed: srun has killed the attempt, so it could not check `retries` against the limit.
-    unstored_stops: how many stops in a row have stored nothing in `save`, because the framework's writes have failed.
+    unstored_stops: how many attempts in a row have stored no new step; see `policies/retries/unstored_attempts.py`.
     skips: the steps that the training skips, for a job without a training's record.
     stopped_step: set if a stop may have been counted as the completion of the function before `function`, as up to
         perdure 0.9.0. The highest step that is known of that function. A higher one proves that it was not complete.
@@ -85,6 +85,18 @@ class AttemptCarryover(msgspec.Struct, frozen=True, omit_defaults=True):
     stopped_step: int | None = None
     benched: tuple[str, ...] = ()
     deadlock: Deadlock | None = None
+    is_measured: bool = False
+    unfinished_stop_s: float = 0.0
+
+    @property
+    def of_stops(self) -> "AttemptCarryover":
+        """The part of this history that outlasts a stop by SIGTERM, as at a preemption or at the time limit."""
+        return AttemptCarryover(
+            stop_s=self.stop_s,
+            is_measured=self.is_measured,
+            unfinished_stop_s=self.unfinished_stop_s,
+            unstored_stops=self.unstored_stops,
+        )
 
     @property
     def certain_progress(self) -> tuple[int, int]:
@@ -132,11 +144,14 @@ class Retries:
         self._worked_long = False
         self._is_asked_for = False
         self._first_errors: dict[str, int | None] = {}
-        self._unstored_stops = 0
         self.last_return = FunctionProgress()
         """The progress of the function that has returned last, which `Budget` forgets at that moment."""
+        self.has_stored = False
+        """Whether this attempt has stored a new step."""
+        self.has_failed_to_store = False
+        """Whether the framework's saves were failing when this attempt stopped for a requeue."""
         self.has_judged_stop = False
-        """See `saves/ownership/framework_failures.py`."""
+        """See `policies/retries/unstored_attempts.py`."""
         self.exclusions: list[Exclusion] = []
         """See `AttemptCarryover.exclusions`."""
         self.avoided_nodes: set[str] = set()
@@ -154,6 +169,11 @@ class Retries:
         """The function and step that earlier attempts have reached."""
         return self._past.certain_progress
 
+    @property
+    def unstored_before(self) -> int:
+        """How many attempts in a row have stored no new step before this one."""
+        return self._past.unstored_stops
+
     def follow(self, past: AttemptCarryover) -> None:
         """Start the attempt with the history of earlier ones."""
         self._past = past
@@ -162,7 +182,6 @@ class Retries:
         self.exclusions = list(past.exclusions)
         self.benched = list(past.benched)
         self.deadlock = past.deadlock
-        self._unstored_stops = past.unstored_stops
 
     def note_error(self, signature: str, restored: int | None) -> None:
         """Record an error of a rank that had restored the step `restored`, unless it has occurred before."""
@@ -215,21 +234,6 @@ class Retries:
         of = f" of {limit}" if limit is not None else ""
         return True, f"; requesting a requeue: retry {row + 1}{of} (num_job_retries_on_failure)"
 
-    def note_stored(self) -> None:
-        """Record that this attempt has stored a checkpoint in `save`."""
-        self._unstored_stops = 0
-
-    def count_unstored_stop(self, limit: int | None) -> tuple[bool, str]:
-        """Like `ask`, for a stop of an attempt that could store nothing. Steps without a checkpoint are no progress."""
-        row = self._unstored_stops
-        if limit is not None and row >= limit:
-            why = f"{counted(row + 1, 'attempt')} in a row stored nothing (num_job_retries_on_failure={limit})"
-            self._unstored_stops = 0
-            return False, f"; not requeuing: {why}"
-        self._unstored_stops += 1
-        of = f" of {limit}" if limit is not None else ""
-        return True, f"; this attempt has stored nothing: retry {row + 1}{of} (num_job_retries_on_failure)"
-
     def judge_killed_attempt(self, limit: int | None) -> tuple[bool, str] | None:
         """Return whether this attempt may train after srun has killed the previous one, and why. None if it has not."""
         if not self._past.was_killed:
@@ -268,7 +272,6 @@ class Retries:
             carried_restarts=carried,
             first_errors=tuple(self._first_errors.items()),
             exclusions=tuple(exclusion for exclusion in self.exclusions if reached <= exclusion.reached),
-            unstored_stops=self._unstored_stops,
             stopped_step=best.stopped_step,
             deadlock=deadlock,
         )

@@ -141,7 +141,17 @@ class Speeds(msgspec.Struct):
     inherited_stop_s: float = 0.0
     """The time that a stop needed according to the previous attempt."""
     next_stop_s: float = 0.0
-    """The same for the next attempt; 0 if `preempt_time` is enough."""
+    """The same for the next attempt."""
+    is_measured: bool = False
+    """Whether this attempt or an earlier one has measured the kind of checkpoint that a stop writes."""
+    own_checkpoint_s: float = 0.0
+    """Like `stored_s`, for perdure's latest checkpoint in a job whose framework writes that of a stop."""
+    unfinished_stop_s: float = 0.0
+    """The least time for a stop, because an earlier attempt's has not finished its checkpoint; otherwise 0."""
+    next_unfinished_stop_s: float = 0.0
+    """The same for the next attempt."""
+    pending_since_s: float = 0.0
+    """The attempt's age when `JobState.pending_save` was reported."""
     step_s: dict[int, float] = {}
     """The mean duration of a step between the last two checkpoints, by resilient function."""
     failing: dict[Tier, SaveId] = {}

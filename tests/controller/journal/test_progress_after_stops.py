@@ -44,14 +44,14 @@ class Attempts:
             SavingHarness.next_function(core)
         return core
 
-    def requeue(self, counts, *, is_killed=False, safe_step=-1):
+    def requeue(self, counts, *, is_killed=False, safe_step=-1, code=REQUEUE):
         run = self.run
         Journal.open(run.journal, "llama", self.number).close()
         run.counts.write_bytes(counts)
         if is_killed:
             (run.path / "step").mkdir()
             (run.path / "step" / "killed").touch()
-        run.write_file(run.verdict, encode_readable(JobEnd(REQUEUE, "", "", 0.0, safe_step)))
+        run.write_file(run.verdict, encode_readable(JobEnd(code, "", "", 0.0, safe_step)))
         attempt_number(run, {"SLURM_RESTART_COUNT": str(self.number)}.get)
         self.number += 1
         logbook = Logbook(run.path, "llama", "host", io.StringIO())
@@ -85,6 +85,11 @@ class Attempts:
 @pytest.fixture
 def attempts(tmp_path):
     return Attempts(tmp_path)
+
+
+def progress_of(core):
+    """Return the job's history without the measurement of its checkpoints."""
+    return replace(core.state.past, stop_s=0.0, is_measured=False)
 
 
 def by_request(core):
@@ -176,7 +181,7 @@ def test_a_checkpoint_after_the_return_belongs_to_the_function_that_has_returned
     core = SavingHarness((2,), replace(SETTINGS, save="/save")).open()
     by_request(core)
     core.published(100)
-    assert core.state.past == AttemptCarryover(step=100)
+    assert progress_of(core) == AttemptCarryover(step=100)
 
 
 def test_the_last_checkpoint_of_a_function_does_not_hide_the_steps_of_the_next():
@@ -185,7 +190,7 @@ def test_the_last_checkpoint_of_a_function_does_not_hide_the_steps_of_the_next()
     core.published(100)
     core.next_function()
     core.report("n0/0", step=5)
-    assert core.state.past == AttemptCarryover(function=1, step=5)
+    assert progress_of(core) == AttemptCarryover(function=1, step=5)
 
 
 def test_kills_after_a_stop_are_counted_from_the_frameworks_checkpoints(attempts):
@@ -249,3 +254,10 @@ def test_an_attempt_of_0_9_that_was_killed_after_a_stop_does_not_end_the_trainin
     attempts.inherit_from_0_9({"function": 1, "retries": 2}, is_killed=True)
     assert attempts.past.was_killed
     assert attempts.fail(200) == [REQUEUE]
+
+
+def test_sigterm_passes_on_only_what_is_known_of_stops(attempts):
+    kept = AttemptCarryover(stop_s=90.0, is_measured=True, unfinished_stop_s=200.0, unstored_stops=1)
+    attempts.past = replace(kept, retries=1)
+    attempts.requeue(encode_counts(attempts.begin().state), code=143)
+    assert attempts.past == kept

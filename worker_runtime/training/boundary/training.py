@@ -330,7 +330,7 @@ class FrameworkRound:
             report_training_phase(has_ended=has_ended, step=step, keeps_global_batch=self.keeps_global_batch)
 
     def plan_steps(self, last_step: float | None) -> None:
-        """Note the step at which the training will end, if that is known, for the warning of a full disk."""
+        """Note the step at which the training will end, if that is known, for time limits and a full disk."""
         if self.round.rank == 0 and last_step is not None and 0 < last_step < 1 << 63:
             report_last_step(int(last_step))
 

@@ -1,6 +1,7 @@
 """Names the cause of a stop that a signal has requested under Slurm: a preemption, the time limit or `scancel`.
 
-Slurm sends the same signals for all of them, so the controller asks it. No decision depends on the answer.
+Slurm sends the same signals for all of them, so the controller asks it. The answer decides only whether the attempt
+may count as a retry (`policies/retries/unstored_attempts.py`).
 
 Rules:
 1. The controller asks once for each exit code, however many processes have got the signal.
@@ -25,6 +26,9 @@ WARNING_SHARE = 0.25
 """Slurm does not report the time in a user's own `--signal`. SIGUSR1 counts as that warning within WARNING_S of the
 limit, or within this share of a shorter job. SIGTERM may be anything, so it counts only within `preempt_time`."""
 
+PREEMPTED = "Slurm has preempted the job"
+AT_TIME_LIMIT = "the job has reached its time limit"
+
 _SLURMS_CODES = (ExitCode.TERMINATED, ExitCode.REQUEUE)
 """The exit codes for the signals that Slurm sends by itself."""
 
@@ -36,6 +40,8 @@ def ask(job: JobState) -> None:
     assert request is not None, "a planned restart has no outside cause"
     stop.cause = None
     is_signal = request.is_external and request.agent != CLOCK
+    if not is_signal:  # a signal after the clock's request may be Slurm's at the same limit
+        job.is_at_time_limit = request.agent == CLOCK and request.code == ExitCode.REQUEUE
     if job.is_in_slurm and is_signal and request.code in _SLURMS_CODES:
         stop.awaits_cause = True
         job.commands.append(AskSlurm(request.code))
@@ -86,6 +92,8 @@ def record(job: JobState, answer: SlurmAnswered) -> None:
     is_new = cause not in (None, stop.cause)
     if is_new:
         stop.cause = cause
+        stop.is_preemption = cause == PREEMPTED
+        job.is_at_time_limit = cause in (NEAR_TIME_LIMIT, AT_TIME_LIMIT)
     if is_new and stop.held_effect is None:
         job.log(StoppingEvent(reason(job)))
     stop_waiting(job)
@@ -94,9 +102,11 @@ def record(job: JobState, answer: SlurmAnswered) -> None:
 def _cause(job: JobState, answer: SlurmAnswered) -> str | None:
     if answer.job is not None:
         return _cause_in_slurm(job, answer.code, answer.job)
-    # The end of the allocation is also known without `squeue`. It explains a warning, but SIGTERM may be anything.
-    if answer.code != ExitCode.REQUEUE or job.ends_at is None:
+    # The end of the allocation is also known without `squeue`. Before that end, SIGTERM may be anything.
+    if job.ends_at is None:
         return None
+    if answer.code != ExitCode.REQUEUE:
+        return AT_TIME_LIMIT if job.now >= job.ends_at else None
     if _is_near_limit(job, answer.code, job.ends_at - job.now):
         return NEAR_TIME_LIMIT
     return None
@@ -104,9 +114,9 @@ def _cause(job: JobState, answer: SlurmAnswered) -> str | None:
 
 def _cause_in_slurm(job: JobState, code: int, slurm: SlurmJobState) -> str | None:
     if slurm.is_preempted:
-        return "Slurm has preempted the job"
+        return PREEMPTED
     if slurm.reason == TIME_LIMIT or slurm.state == "TIMEOUT":
-        return "the job has reached its time limit"
+        return AT_TIME_LIMIT
     if slurm.is_requeued:
         return "Slurm has requeued the job"
     if slurm.state == "RUNNING":

@@ -16,15 +16,17 @@ from .....protocol.exit_codes import ExitCode
 from .....protocol.log_events.checkpoints import SaveReplacedEvent
 from .....protocol.log_events.job import StopWaitsEvent
 from .....protocol.progress import LONGEST_S
-from .....protocol.settings import KNOBS, LEAVE_SHARE
+from .....protocol.settings import LEAVE_SHARE
 from ...saves import orders
 from ...saves.tracking import cancellation, lead_time, outcomes, progress, speeds
-from ...state.events import AllocationEnds
+from ...state.events import CLOCK, AllocationEnds
 from ...state.job_state import JobState
 from ...state.phase import IN_THE_FUNCTION, JobPhase, Timer
 
 TIGHT_SHARE = 0.8
 """Writes that would use more than this fraction of the remaining time leave too little for the commit."""
+LAST_MOMENT_S = 3.0
+"""An attempt that still runs this near the end of its allocation has reached its time limit."""
 
 
 def timer_of(job: JobState) -> Timer:
@@ -35,6 +37,8 @@ def timer_of(job: JobState) -> Timer:
 
 def on_allocation_end(job: JobState, event: AllocationEnds) -> None:
     job.ends_at = None if event.left_s is None else job.now + event.left_s
+    if job.stop.request is None:  # a short allocation gets no stop request, and may end without a signal
+        job.is_at_time_limit = event.left_s is not None and event.left_s <= LAST_MOMENT_S
     timer = timer_of(job)
     if timer in job.timers and _latest(job) < job.stop.until:  # a preemption has moved the end forward
         job.stop.until = _latest(job)
@@ -56,7 +60,7 @@ def _latest(job: JobState) -> float:
     if request is None:
         return stop.began + settings.save_timeout if settings.save_is_total else inf
     total = stop.began + settings.lead_s
-    is_set = "preempt_time" in job.sources or settings.preempt_time != KNOBS["preempt_time"].default
+    is_set = lead_time.is_preempt_time_given(job)
     if not _uses_allocation(job) and (is_set or (request.is_external and request.code == ExitCode.REQUEUE)):
         return total
     if job.ends_at is None:
@@ -73,7 +77,10 @@ def begin(job: JobState, lead_s: float) -> float:
     stop.advancing = set()
     limit_s = lead_s
     if _uses_allocation(job):
-        limit_s = max(lead_s, min(lead_time.needed_s(job), _latest(job) - job.now))
+        wanted_s = lead_time.needed_s(job)
+        if stop.request is not None and stop.request.agent == CLOCK:
+            wanted_s = inf  # the clock has chosen this moment so that the stop may take the rest of the allocation
+        limit_s = max(lead_s, min(wanted_s, _latest(job) - job.now))
     stop.until = job.now + limit_s
     stop.is_extended = limit_s > lead_s
     return limit_s

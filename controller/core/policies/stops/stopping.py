@@ -28,7 +28,7 @@ from ...agents import links
 from ...saves import orders
 from ...saves.after_fault import carried_writes, costs, write_policy
 from ...saves.tiers import final_choice, shard_replication
-from ...saves.tracking import missed_saves, outcomes, progress
+from ...saves.tracking import lead_time, missed_saves, outcomes, progress
 from ...state import wording
 from ...state.events import SlurmAnswered, StopAsked
 from ...state.job_state import STOP_GRACE_S, JobState
@@ -181,10 +181,12 @@ def _is_working(record: SlotRecord, round: RoundState) -> bool:
 def agree(job: JobState) -> bool:
     """Agree on the ranks' last step for an orderly stop, and enforce its deadline. Runs in every phase of the job."""
     stop = job.stop
-    if job.phase in ENDING:
-        return False
     if stop.step < 0 and job.phase in IN_THE_FUNCTION and have_all_answered(job):
         _set_stop_step(job)
+    if stop.request is not None:
+        lead_time.follow_stop(job)
+    if job.phase in ENDING:
+        return False
     parked_ranks.decide(job, lead_s(job))
     if stop.request is None:
         return False

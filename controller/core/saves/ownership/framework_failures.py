@@ -4,19 +4,16 @@ Rules:
 1. A failure stands until the framework commits a checkpoint. Meanwhile the durable tier is failing, and the job
    cannot end with 0.
 2. A save without progress gets a warning, and goes on. A timeout of the section `checkpointing` names it.
-3. A stop asks for a requeue. If the attempt has stored nothing in `save`, and a failure stands, the next attempt may
-   repeat the same steps. So `num_job_retries_on_failure` limits such stops in a row, and the last one is NOT_STORED.
 """
 
 from msgspec.structs import replace
 
 from .....protocol.checkpoints import SaveId, Tier
 from .....protocol.control.script_requests import FrameworkSave
-from .....protocol.exit_codes import ExitCode
 from .....protocol.faults import Fault
 from .....protocol.log_events.checkpoints import SaveFailedEvent, SaveStalledEvent
+from ...policies.retries import unstored_attempts
 from ...state.job_state import JobState
-from ...state.storage import NO_SAVE
 from ..resume import resumable
 from ..tracking import node_failures, outcomes
 
@@ -26,6 +23,7 @@ def on_save(job: JobState, event: FrameworkSave) -> None:
         _on_failure(job, event, event.error)
         return
     job.script.pending_save = event
+    job.speeds.pending_since_s = job.age_s
     if stall := describe_stall(job):
         job.log(SaveStalledEvent(f"{stall}; the job keeps waiting for it", level="warning", step=event.step))
 
@@ -47,6 +45,8 @@ def _on_failure(job: JobState, event: FrameworkSave, error: str) -> None:
 
 def note_committed(job: JobState, save: SaveId) -> None:
     note_ended(job, save.step)
+    if (job.script.framework_function, job.script.framework_step) != (job.function_of(save), save.step):
+        job.retries.has_stored = True
     outcomes.of(job, save).framework_error = ""
     job.speeds.failing.pop(Tier.DURABLE, None)
     node_failures.note_committed(job, save)
@@ -58,20 +58,13 @@ def note_ended(job: JobState, step: int) -> None:
         job.script.pending_save = None
 
 
-def _pending(job: JobState) -> FrameworkSave | None:
-    pending = job.script.pending_save
-    if pending is None or pending.round != job.round.index:
-        return None
-    return pending
-
-
 def _named(save: FrameworkSave) -> str:
     return f"the framework's save of step {save.step} to {save.directory}"
 
 
 def describe_stall(job: JobState) -> str:
     """Describe the save that makes no progress, or return an empty string."""
-    pending = _pending(job)
+    pending = job.pending_save
     if pending is None or not pending.is_stalled:
         return ""
     return f"{_named(pending)} has made no progress for save_timeout={job.settings.save_timeout:g}"
@@ -79,35 +72,11 @@ def describe_stall(job: JobState) -> str:
 
 def with_pending_save(job: JobState, fault: Fault) -> Fault:
     """Return `fault`, with the name of the save if it is a hang in the wait for one."""
-    pending = _pending(job)
+    pending = job.pending_save
     if pending is None or fault.timeout is None or fault.timeout.section != "checkpointing":
         return fault
     first, newline, rest = fault.message.partition("\n")
     return replace(fault, message=f"{first}; {_named(pending)} has not finished{newline}{rest}")
 
 
-def judge_stop(job: JobState) -> bool:
-    """Apply rule 3 once, before any agent exits."""
-    if job.retries.has_judged_stop or not job.has_dismissed_agents:
-        return False
-    job.retries.has_judged_stop = True
-    if _has_stored(job):
-        job.retries.note_stored()
-        return False
-    error = outcomes.current(job).framework_error
-    is_stop = job.stop.request is not None and job.code == ExitCode.REQUEUE
-    if not error or not is_stop or not job.settings.require_stored:
-        return False
-    requeues, suffix = job.retries.count_unstored_stop(job.settings.num_job_retries_on_failure)
-    if requeues:
-        job.override_end(job.code, f"{job.reason}; {error}{suffix}", level="warning")
-    else:
-        job.override_end(ExitCode.NOT_STORED, f"the work is not stored ({job.reason}): {error}{suffix}")
-    return True
-
-
-def _has_stored(job: JobState) -> bool:
-    """Whether the framework or perdure has stored a checkpoint in `save` in this attempt."""
-    if job.script.framework_size:
-        return True
-    return job.settings.save is not None and any(each.stored != NO_SAVE for each in job.outcomes.values())
+judge_stop = unstored_attempts.judge_stop
