@@ -62,7 +62,14 @@ from .policies.nodes import (
 from .policies.processes import deaths, edited_code, failed_imports, preview, process_replacement, prologue, unkillable
 from .policies.requests import chaos, directory_move, script_requests
 from .policies.results import replica_mismatch, resume_checks, skips, stored_cases
-from .policies.retries import first_vote, optional_parts, overwrite_guard, stage_warm_up, teardown_hangs
+from .policies.retries import (
+    first_vote,
+    optional_parts,
+    overwrite_guard,
+    stage_warm_up,
+    teardown_hangs,
+    unstored_attempts,
+)
 from .policies.stops import stop_deadline, stop_rescue, stopping
 from .saves import retention
 from .saves.after_fault import standbys, write_policy
@@ -310,7 +317,7 @@ _IN_ONE_PHASE: dict[JobPhase, tuple[Rule, ...]] = {
         Rule(links.log_newcomers),
         Rule(unwritable_nodes.avoid_suspects, when=lambda job: job.unwritable.suspects),
         Rule(last_work.advance),
-        Rule(framework_failures.judge_stop),
+        Rule(unstored_attempts.judge_stop),
         Rule(last_work.decide_removal),
         Rule(ending.finish_when_stopped),
     ),

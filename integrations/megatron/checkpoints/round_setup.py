@@ -27,7 +27,7 @@ from ....protocol.patching.patches import Patches
 from ....worker_runtime import Round
 from ....worker_runtime.training.boundary.files import is_url
 from ....worker_runtime.training.finished_training import refuse_other_options
-from ....worker_runtime.training.runtime_notes import cycle_of, report_training_phase, risk_of
+from ....worker_runtime.training.runtime_notes import cycle_of, report_last_step, report_training_phase, risk_of
 from ..commands import OWN_ROLLBACK, declare_limits
 from ..protocols import CheckpointOptions, TrainContext
 from ..settings import has_automatic_local_interval, warn_of_failing_resumes, warn_once
@@ -80,6 +80,8 @@ class RoundCheckpoints:
         self.whole.note_load(chosen)
         if self._round.rank == 0:
             report_training_phase(has_ended=True, step=self.load.finished_step(), may_be_training=True)
+            if last_step := self._framework.last_step:
+                report_last_step(last_step)
         note_load(self._round, self._framework.step, self.load.own_checkpoint, self._framework.config)
         if chosen is None:
             return
