@@ -12,7 +12,7 @@ from ..state.engines import LAYOUT
 MODEL = "model"
 _USUAL_KEYS = (MODEL, "state_dict", "model_state_dict", "model_state")
 """The keys under which trainers keep their model, the most likely first."""
-_OWN_ENTRIES = ("perdure", "perdure_loop", "perdure_variables", "perdure_epoch", ARRAYS, RECIPE)
+_OWN_ENTRIES = ("perdure", "perdure_loop", "perdure_variables", "perdure_epoch", "perdure_objects", ARRAYS, RECIPE)
 OPTIONAL_INTERNALS = ("_orig_mod", "_checkpoint_wrapped_module", "_fsdp_wrapped_module")
 _WRAPPERS = frozenset(OPTIONAL_INTERNALS)
 _DDP_RECORDS = ("perdure", "buckets")
@@ -96,7 +96,8 @@ def _optimizers(contents: Contents) -> set[KeyPath]:
 def _candidates(contents: Contents) -> list[str]:
     """Return the containers that hold tensors directly, as a module's state dict does, except those of optimizers."""
     optimizers = _optimizers(contents)
-    parents = dict.fromkeys(path[:-1] for path in contents.tensors.values() if path[0] not in _OWN_ENTRIES)
+    paths = (path for path in contents.tensors.values() if str(path[0]).partition(".")[0] not in _OWN_ENTRIES)
+    parents = dict.fromkeys(path[:-1] for path in paths)
     return [_dotted(path) for path in parents if optimizers.isdisjoint(path[: end + 1] for end in range(len(path)))]
 
 

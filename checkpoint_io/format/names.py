@@ -45,6 +45,7 @@ _OWN_ENTRIES = {
     "perdure_loop": "the loop's progress",
     "perdure_epoch": "the variables of the current epoch",
     "perdure_variables": "the variables passed to the loop",
+    "perdure_own": "the loop's own variables",
     "perdure_changes": "the changes to the training's objects",
 }
 """What the top-level entries hold that perdure adds to a state. No user has written their names."""

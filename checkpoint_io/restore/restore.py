@@ -54,7 +54,7 @@ __all__ = ["RestoreError", "Restored", "StateMismatch", "Untrusted", "ShardLocat
 _SHOWN = 5
 _REDISTRIBUTED = (
     *(".position", "random.generators", "changes.built", "changes.record"),
-    *("perdure_epoch.record", "perdure_epoch.process"),
+    *("perdure_epoch.record", "perdure_epoch.process", "perdure_own.record", "changes.options"),
 )
 """The entries of `ResumableLoader` and `RandomState`, which adapt to another world size themselves."""
 _T = TypeVar("_T")

@@ -187,6 +187,27 @@ def _assignments_in(code: CodeType, loop: int) -> Assignments:
     return split_assignments(code, body, body[0], edges_of(code))
 
 
+def temporaries_of(statement: ForStatement) -> frozenset[str]:
+    """Return the variables that the body assigns, and whose value no code can read after the end of a step."""
+    _, code, loop = statement
+    flow = flow_of(code)
+    if flow[loop].instruction.opname != "FOR_ITER":
+        return frozenset()
+    body = [offset for offset in flow if loop < offset < flow[loop].instruction.argval]
+    return split_assignments(code, body, loop, edges_of(code)).temporaries.difference(_shared_names(code))
+
+
+def _shared_names(code: CodeType) -> Iterator[str]:
+    """Yield the variables of `code` that the functions which it defines may use."""
+    yield from (*code.co_cellvars, *code.co_freevars)
+    pending = [code]
+    while pending and not code.co_flags & CO_OPTIMIZED:
+        inner = [constant for constant in pending.pop().co_consts if isinstance(constant, CodeType)]
+        pending += inner
+        for function in inner:
+            yield from (load.argval for load in dis.get_instructions(function) if load.opname == "LOAD_GLOBAL")
+
+
 def split_assignments(code: CodeType, body: Iterable[int], start: int, edges: Edges) -> Assignments:
     """Return the variables that the instructions `body` assign. start: the first instruction of a step."""
     flow = flow_of(code)

@@ -21,7 +21,7 @@ sends its start values to the new rank 1, which decides instead. So no old rank 
 
 import json
 from argparse import Namespace
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from itertools import islice
 from types import SimpleNamespace
 from typing import Any, NamedTuple
@@ -178,6 +178,13 @@ class Readers(_SavedRecord):
             if _may_be_divided(node):
                 self._objects[_name_of(path)] = [_name_of((*path, key)) for key in node.built]
         self._start = json.dumps((self._fresh.integers, self._fresh.lengths))
+        self._changed_variables: Callable[[], Collection[str]] = tuple
+
+    def add_variables(self, integers: Mapping[str, int], changed: Callable[[], Collection[str]]) -> None:
+        """Add the loop's own variables. changed: returns the names of those that training has changed."""
+        self._fresh = self._fresh._replace(integers={**integers, **self._fresh.integers})
+        self._start = json.dumps((self._fresh.integers, self._fresh.lengths))
+        self._changed_variables = changed
 
     def _note(self, path: Path, value: Any) -> None:
         """Record an integer, or a sequence and its integers. value: an entry, or an item of `Node.built`."""
@@ -197,6 +204,7 @@ class Readers(_SavedRecord):
 
     def state_dict(self) -> dict[str, Any]:
         changed = tuple(name for name in self._paths if self._has_changed(name))
+        changed += tuple(name for name in self._changed_variables() if name in self._fresh.integers)
         return {"position": (FORMAT, self._start, changed)}
 
     def _has_changed(self, name: str) -> bool:

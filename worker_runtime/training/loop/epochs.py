@@ -244,14 +244,14 @@ class EpochLoop(TrainingLoop):
         if not self._training.saves:
             super()._restore_and_start()
             return
-        self._entry = EpochEntry(self._state.changes, self._state.variables)
+        self._entry = EpochEntry(self._state.changes, self._state.variables, self._state.own)
         self._state.add(EPOCH, self._entry)
         position = None
         if self._round.resume is not None:
             position = self._entry.read_position()
         if position is not None and position[0].epoch < self._numbers.stop:
             start, self._resumed = position
-            self._entry.return_to(start, self._round, self._state.state())
+            self._entry.return_to(start, self._round, self._state.expected())
             self._variables.write()
             self._progress.epoch = start.epoch
             self._replay.wrap(torch, "save", self._save_unless_written)
@@ -314,7 +314,11 @@ class EpochLoop(TrainingLoop):
         outer = self._outer.find()
         if outer is None:
             self._refuse(f"the function that has begun {self._name} has returned: take the epochs in one for statement")
-        return _Tracking(self._entry, EpochVariables(outer, self._variables.names))
+        own = self._state.own
+        if own is None:
+            return _Tracking(self._entry, EpochVariables(outer, self._variables.names))
+        omitted = self._variables.names | own.names_of_one_job
+        return _Tracking(self._entry, EpochVariables(outer, omitted, own.is_saved_whole))
 
     def _end_item(self) -> None:
         if self._error is not None:
@@ -473,6 +477,8 @@ class EpochLoop(TrainingLoop):
         if not is_for_statement(statement):
             batches.while_loop = WhileLoop(statement, self._statement, batches.autograd_nodes)
             assignments[statement.frame] = batches.while_loop.assignments
+        if self._state.own is not None:
+            self._state.own.read()
         variables.find(frame, assignments)
         self._bars.find()
         self._variables.read()
@@ -541,6 +547,11 @@ class EpochLoop(TrainingLoop):
             self._pass_boundary(self._ranks.end_step, compares_ends=self._ranks.may_end_apart())
         self._begin_step()
 
+    def _read_variables(self) -> None:
+        super()._read_variables()
+        if self._epoch is not None and self._epoch.tracking is not None:
+            self._epoch.tracking.variables.read()
+
     def _steps_left(self) -> int | None:
         assert self._batches is not None
         length = self._batches.exact_length()
@@ -564,7 +575,6 @@ class EpochLoop(TrainingLoop):
         if epoch.tracking is None:
             return
         entry, variables = epoch.tracking
-        variables.read()
         position = self._resumable.position
         entry.place = Place(
             epoch.passes, tuple(count - position for count in variables.wrappers.counts()), batches.lead

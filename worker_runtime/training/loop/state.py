@@ -10,7 +10,9 @@ from typing import Any
 from ....protocol.formats import require_format
 from ...rank.round import Round
 from ..boundary.updates import LongWork, StateParts
+from ..data.readers import READERS
 from ..data.resizing import GlobalBatch, is_later_job, log_once
+from ..own_variables.entry import OWN, OwnVariables
 from ..state.changes import Changes, InitialValues, dict_options
 from ..state.random_state import RandomStates
 from ..state.state import ADDED, state_with
@@ -95,6 +97,7 @@ class LoopState:
 
     Attributes:
         changes, variables: The entries that hold the changes to the state's objects, and the passed variables.
+        own: The entry for the loop's other variables, or None if the job saves nothing.
     """
 
     def __init__(
@@ -115,6 +118,7 @@ class LoopState:
         counters = {name: value for name, value in variables.values.items() if type(value) is int}
         state = state_with(entries, self.changes, counters)
         self._state: dict[str, Any] = {**state, **stateful_dicts(entries), ENTRY: self._record}
+        self.own: OwnVariables | None = None
         self.variables: VariablesEntry | None = None
         if variables.values:
             self.variables = VariablesEntry(variables, entries, self.changes.graph)
@@ -122,6 +126,22 @@ class LoopState:
 
     def add(self, name: str, entry: object) -> None:
         self._state[name] = entry
+
+    def add_own(self, own: OwnVariables) -> None:
+        self.own = own
+        self.add(OWN, own)
+        self._state[ADDED][READERS].add_variables(own.numbers.first_integers(), own.numbers.changed_labels)
+
+    def expected(self) -> Mapping[str, Any]:
+        """Return the state with the entries that the round's checkpoint has for the loop's own variables."""
+        if self.own is not None:
+            self.own.expect()
+        return self._entries()
+
+    def _entries(self) -> dict[str, Any]:
+        if self.own is None:
+            return self._state
+        return self._state | self.own.object_entries()
 
     def ddp_models(self) -> list[Any]:
         """Return the DDP wrappers of the state's models."""
@@ -134,7 +154,7 @@ class LoopState:
     def restore(self, round: Round) -> int:
         """Return the step to resume after. Raises TypeError for an entry that the restore could only replace."""
         record = self._record
-        restored = dict(self._state)
+        restored = dict(self.expected())
         step = round.checkpointer.restore(restored) or 0
         for name, entry in self._state.items():
             if restored[name] is not entry:
@@ -142,6 +162,8 @@ class LoopState:
                     f"the loop cannot restore {name} ({type(entry).__name__}) in place: give it the methods "
                     "state_dict and load_state_dict, or keep it in a dict and pass that"
                 )
+        if self.own is not None:
+            self.own.write()
         if record.loaded:
             record.carryover.restore(record.loaded)
         for line in record.options.keep_options(self._options, same_job=not is_later_job()):
@@ -152,13 +174,15 @@ class LoopState:
 
     def state(self) -> Mapping[str, Any]:
         self._record.carryover.forget_allocated()
-        return self._state
+        if self.own is not None:
+            self.own.read_for_checkpoint()
+        return self._entries()
 
     def save_natively(self) -> None:
         """Do nothing, because `round.steps` has no checkpoints of its own."""
 
     def parts(self) -> StateParts:
-        return StateParts(self._state, {}, {}, is_complete=True)
+        return StateParts(self._entries(), {}, {}, is_complete=True)
 
     def assemble(self, parts: StateParts, random: RandomStates) -> Mapping[str, Any]:
         return parts.objects

@@ -20,6 +20,8 @@ from typing import Any, NoReturn, cast
 import torch
 from torch.utils.data import dataloader
 
+from ....checkpoint_io.format.names import named
+from ....protocol.optional.switches import STATE_SEARCH
 from ....protocol.patching.patches import Patches
 from ....protocol.reports.position import DataPhase
 from ....protocol.reports.risk import Gap
@@ -37,6 +39,7 @@ from ..boundary.training import SCRIPT_TRAININGS, FrameworkRound
 from ..data.loader import ResumableLoader, loader_behind
 from ..data.resizing import is_later_job, log_once
 from ..job_requests import refuse_script
+from ..own_variables.entry import OwnVariables
 from ..state.doubts import doubt_earlier_resume
 from ..state.variables import LoopVariables
 from .accumulation import Accumulation
@@ -335,6 +338,14 @@ class TrainingLoop:
         self._state = LoopState(entries, self._variables, self._progress, self._global_batch, carryover, self._forecast)
         if self._batches is not None and self._training.saves:
             self._state.add_look_ahead(self._batches.look_ahead)
+        if self._training.saves:
+            self._follow_own_variables(statements[-1])
+
+    @STATE_SEARCH.tolerant()
+    def _follow_own_variables(self, statement: ForStatement) -> None:
+        """This runs even if the search is off, because an earlier checkpoint may have such variables."""
+        passed = self._variables.keywords.keys()
+        self._state.add_own(OwnVariables(self._round, statement, passed, self._state.changes.graph))
 
     def _advance_generators(self) -> None:
         """After the last step, a generator advances only if the code after the loop reads it."""
@@ -350,8 +361,13 @@ class TrainingLoop:
 
     def _resume_after_break(self) -> None:
         """Run no step after a restored `break`, unless `continue_after_break` overrules that of an earlier launch."""
-        if self._continues_after_break and is_later_job():
+        if self._progress.was_left and self._continues_after_break and is_later_job():
             self._progress.was_left = False
+            if self._state.own is not None and (labels := self._state.own.numbers.changed_labels()):
+                self._warn(
+                    f"restore: {named(labels)}: continues from the job that has left the loop, and may end this one at "
+                    "once. Keep a counter that applies to one job in a dict, and do not pass that"
+                )
         if self._progress.was_left:
             self._training.log(
                 f"the training has ended with a break at step {self.step}, so the loop runs no step; to train on, "
@@ -502,6 +518,8 @@ class TrainingLoop:
     def _read_variables(self) -> None:
         self._progress.bars = self._bars.counts()
         self._variables.read()
+        if self._state.own is not None:
+            self._state.own.read_at_boundary()
         if self._training.saves and (problem := self._unset.take_problem()):
             if refuses_doubts(self._round.settings):
                 self._refuse(problem)

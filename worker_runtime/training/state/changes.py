@@ -48,6 +48,7 @@ from ..walk.survivors import Undo, undo, undos_of
 from ..walk.tracker import Tracker
 from .doubts import doubt_earlier_resume, has_unsaved_state, note_failed_search, note_lost_change
 from .restored_numbers import RestoredNumbers
+from .torch_options import TorchOptions
 from .variables import PassedVariables
 
 __all__ = ["Changes", "InitialValues", "LocalFields", "changes_of", "dict_options"]
@@ -101,6 +102,7 @@ class Changes(LateState):
         self._is_checkpoint_complete = not STATE_SEARCH.is_off
         self._record_lacks: list[UnsavedChange] = []
         self._settings = Settings(inexact_data="allow")  # outside a job, a lost change causes only a warning
+        self.options = TorchOptions()
         self._follow_round()
         self._built: dict[str, int] = {}
         self._stored_built = _packed(self._built)
@@ -116,6 +118,7 @@ class Changes(LateState):
                 undo(kept.get(_UNDOS, []))
             kept.pop(_UNDOS, None)  # only now, because an interrupt may end the round at any statement
             _of_round(round).append(self)
+            scope_of(round).push(partial(_undo_after_fault, self.options))
 
     @property
     def graph(self) -> Graph:
@@ -158,7 +161,12 @@ class Changes(LateState):
             self._is_checkpoint_complete = recorded is not None
         if recorded is None:
             recorded = Recorded(empty_record(), {})
-        return {self.RECORD: recorded.record.stored(), "built": self._stored_built, "tensors": recorded.tensors}
+        return {
+            self.RECORD: recorded.record.stored(),
+            "built": self._stored_built,
+            "tensors": recorded.tensors,
+            "options": self.options.stored(),
+        }
 
     @STATE_SEARCH.local()
     def _search(self, saved: object, *, is_quick: bool) -> Recorded:
@@ -260,6 +268,7 @@ class Changes(LateState):
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         if state:
             self.prepare(state[self.RECORD])
+            self.options.restore(state.get("options"))
         restoration = self._restoration
         self._restoration = None
         if restoration is None:
@@ -378,6 +387,11 @@ class Changes(LateState):
         if value is MISSING:
             return self.graph.entries(node).get(key, MISSING)
         return value
+
+
+def _undo_after_fault(options: TorchOptions, kind: object, error: BaseException | None, traceback: object) -> None:
+    if error is not None and not isinstance(error, SystemExit):
+        options.undo()
 
 
 def _digest(value: object) -> int:

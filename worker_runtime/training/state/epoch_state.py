@@ -4,7 +4,7 @@ Such a script cannot jump to its batch loop. A resume has to run the code before
 epoch's *preamble* here. The preamble must do what it did the first time, and must not take effect twice. So a resume
 
 1. puts the state's small parts back to the epoch's start: attributes, learning rates, variables and random generators;
-2. loads the models, and runs the preamble;
+2. loads the models and the objects in the loop's own variables, and runs the preamble;
 3. restores the checkpoint, which replaces all that the preamble has done to the state;
 4. gives the variables of the batch loop their saved values.
 
@@ -34,6 +34,7 @@ from ...rank.round import Round
 from ...resume_check.lost_changes import LostChange
 from ..checkpointer import checkpointer_of
 from ..data.resizing import is_later_job, is_resized, log_once, read_entry
+from ..own_variables.entry import Moment, OwnVariables
 from ..walk.earlier_states import pin_differences, record_small_parts, restore_small_parts
 from ..walk.record import UnsavedChange
 from .changes import Changes
@@ -41,6 +42,7 @@ from .doubts import note_lost_change, warn_of_lost_change
 from .engines import deepspeed_members
 from .epoch_variables import EpochVariables
 from .random_state import for_this_rank, get_random, set_random
+from .torch_options import Options
 from .variable_records import (
     Values,
     VariablesEntry,
@@ -62,12 +64,16 @@ class Start(NamedTuple):
     random: the global generators.
     changes: a stored record of the state's objects.
     variables: the same for the variables that were passed to the loop, or None if there are none.
+    own: what training had changed in the loop's own variables.
+    options: likewise for torch's options. Checkpoints of 0.10.0 and earlier lack both.
     """
 
     epoch: int
     random: Any
     changes: tuple[Any, ...]
     variables: tuple[Any, ...] | None
+    own: Moment | None = None
+    options: Options | None = None
 
 
 class Place(NamedTuple):
@@ -88,7 +94,8 @@ class EpochEntry(LateState):
 
     at_boundary = True
 
-    def __init__(self, changes: Changes, passed: VariablesEntry | None) -> None:
+    def __init__(self, changes: Changes, passed: VariablesEntry | None, own: OwnVariables | None) -> None:
+        self._own = own
         self._changes = changes
         self._passed = passed
         self._start: Start | None = None
@@ -108,7 +115,11 @@ class EpochEntry(LateState):
         variables = None
         if self._passed is not None:
             variables = record_small_parts(self._passed.recorder)
-        self._start = Start(epoch, get_random(), record_small_parts(self._changes.recorder), variables)
+        own = None
+        if self._own is not None:
+            own = self._own.moment()
+        changes = record_small_parts(self._changes.recorder)
+        self._start = Start(epoch, get_random(), changes, variables, own, self._changes.options.changes())
 
     def begin_batches(self, variables: EpochVariables) -> None:
         """Note that the preamble has ended."""
@@ -133,6 +144,7 @@ class EpochEntry(LateState):
 
     def _pin_differences(self) -> None:
         pin_differences(self._changes.recorder.tracker)
+        self._changes.options.changes()
         if self._passed is not None:
             pin_differences(self._passed.recorder.tracker)
 
@@ -189,8 +201,13 @@ class EpochEntry(LateState):
         checkpointer.restorer.note_options(state)
         restore_small_parts(self._changes.recorder.tracker, start.changes)
         models = {name: entry for name, entry in state.items() if _is_model(entry)}
+        if self._own is not None:
+            models |= self._own.object_entries()
         with suppress(StateMismatch):  # the preamble changes their structure
             checkpointer.restorer.read(models, partial=True)
+        if self._own is not None and start.own is not None:
+            self._own.return_to(start.own)
+        self._changes.options.apply(start.options or {})
         if self._passed is not None and start.variables is not None:
             self._passed.return_to(start.variables)
         set_random(for_this_rank(start.random))

@@ -36,10 +36,14 @@ class EpochVariables:
             reads it, or else gets a NameError.
     """
 
-    def __init__(self, outer: FrameType, passed: Collection[str]) -> None:
+    def __init__(
+        self, outer: FrameType, passed: Collection[str], is_saved: Callable[[object], bool] = lambda _: False
+    ) -> None:
         """outer: the frame of the epoch loop.
-        passed: the names of its variables that the loop saves anyway.
+        passed: the names of its variables to leave out, such as those that the loop saves anyway.
+        is_saved: selects the objects that the loop saves for a later epoch (`own_variables/`).
         """
+        self._is_saved = is_saved
         self._outer = FrameId.of(outer)
         self._passed = passed
         self._earlier = {name: _reference(value) for name, value in locals_of(outer).items()}
@@ -91,7 +95,7 @@ class EpochVariables:
             self.dispensable.update(f"{name}[{key!r}]" for key in temporaries | carried.difference(values))
 
     def _is_assigned(self, name: str, value: object) -> bool:
-        if name in self._passed:
+        if name in self._passed or self._is_saved(value):
             return False
         return name not in self._earlier or self._earlier[name]() is not value or self._is_freed(name, value)
 
@@ -130,6 +134,12 @@ class EpochVariables:
             if frame is not None and self._names[name]:
                 own = locals_of(frame)
                 values.update({key: own[key] for key in self._names[name] if key in own})
+                if self._frames[name] == self._outer:
+                    self._omit_saved(values)
+
+    def _omit_saved(self, values: dict[str, Any]) -> None:
+        for name in [name for name, value in values.items() if self._is_saved(value)]:
+            del values[name]
 
     def write(self) -> None:
         """Assign `values` to the variables."""

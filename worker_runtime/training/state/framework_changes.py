@@ -176,6 +176,7 @@ class FrameworkChanges(Changes):
         # A closure of the hook may refer to an object that the hook has created.
         with self._numbers.restoring():
             phased.complete(overwritten=hooks.changed, kept=kept, filled=held.keys() & hooks.assigned.keys())
+        self.options.restore(saved.get("options"))
         self._warn_of_stoppers()
         hooks.continue_with(held)
         self._end_restore(phased, saved["built"])

@@ -203,7 +203,7 @@ def _may_be_batch(value: object) -> bool:
     return all(is_leaf(item) or (isinstance(item, Tensor) and not item.requires_grad) for item in items)
 
 
-class _Received(OptionalState):
+class Received(OptionalState):
     """Receives a saved entry as it is."""
 
     def __init__(self) -> None:
@@ -241,7 +241,7 @@ class VariablesEntry(LateState):
     def return_to(self, stored: tuple[Any, ...]) -> None:
         """Apply a result of `record_small_parts`. A variable that was too large for it gets the checkpoint's value."""
         large = {unsaved.key for unsaved in restore_small_parts(self.recorder.tracker, stored)}
-        if large and (state := read_entry(VARIABLES, _Received()).state):
+        if large and (state := read_entry(VARIABLES, Received()).state):
             *_, record = state[self.RECORD]
             self._walked.restore(Values(record, state["tensors"]), skips=lambda change, _: change.key not in large)
 

@@ -57,7 +57,7 @@ class Run:
     @property
     def restorer(self):
         def read(state, **_):
-            load(state, {key: self.saved[self._step][key] for key in state})
+            load(state, {key: self.saved[self._step][key] for key in state if key in self.saved[self._step]})
 
         return SimpleNamespace(read=read, note_options=lambda state: None)
 

@@ -324,8 +324,8 @@ def test_misuse_is_refused(train, message):
 def test_a_variable_of_the_body_is_explained_after_a_completed_training():
     def train(round):
         for step, _ in round.steps(2):
-            loss = step
-        return loss
+            message = f"step {step}"
+        return message
 
     with pytest.raises(UnboundLocalError, match="had ended at step 2"):
         Run(train, Run(train).saved, 2)

@@ -1,0 +1,17 @@
+"""Saves what training changes in the loop's own variables: those that the script has not passed to perdure's loop.
+
+| What | Is saved | A resume | Module |
+|---|---|---|---|
+| A number | Once training has changed it | Assigns it | `numbers` |
+| The set-up's object with a state dict | Once its tensors have changed | Loads its state dict | `built_objects` |
+| One that the loop creates, or a copy of the weights | Whole | Assigns it | `whole_objects` |
+
+`scope` finds the variables, `clock_variables` those that belong to one job, and `holdings` the tensors in a value.
+`entry` connects all of them to a loop's state.
+
+Other values stay as the set-up leaves them. A flag may guard the set-up of something that no checkpoint has, and a list
+or a tensor may be a cache or a buffer of inputs that each step overwrites.
+
+Each rank decides from its own variables. A checkpoint holds what any rank has saved, and a rank restores what the
+record of its own shard lists. `built_objects` explains how the ranks agree on an object that is sharded among them.
+"""

@@ -1,0 +1,188 @@
+"""The loop's own variables as entries of its state: one record, and one further entry for each saved object."""
+
+from collections.abc import Collection, Mapping
+from typing import Any
+
+from ....checkpoint_io.format.names import named
+from ....checkpoint_io.state.kinds import LateState
+from ....checkpoint_io.state.objects.graph import Graph
+from ....checkpoint_io.state.options import listed
+from ....protocol.formats import require_format
+from ....protocol.optional.switches import STATE_SEARCH
+from ...cpython.control_flow import ForStatement
+from ...rank.round import Round, scope_of
+from ...resume_check.lost_changes import LostChange
+from ..data.resizing import is_later_job, log_once, read_entry
+from ..job_requests import report_inexact_resumes
+from ..state.doubts import refuse_lost_change
+from ..state.variable_records import Received
+from .holdings import PassedState
+from .numbers import OwnNumbers, Stored
+from .objects import Listing, Look, OwnObjects, entry_name
+from .scope import LoopScope, Path, label_of
+
+OWN = "perdure_own"
+FORMAT = 1
+EARLY_SURVEYS = 3
+SURVEY_EVERY = 100
+"""The boundaries of a round at which `Look.SURVEY` is due."""
+_FIX = "Create it before the loop"
+
+Moment = tuple[Stored, list[Path]]
+"""The numbers at one moment, and the variables that have a whole object by then."""
+
+
+class OwnVariables(LateState):
+    """Follows the variables of the frame with the loop's `for` statement. Create it before the restore."""
+
+    at_boundary = True
+
+    def __init__(self, round: Round, statement: ForStatement, passed: Collection[str], graph: Graph) -> None:
+        """passed: the labels of the variables that were passed to the loop.
+        graph: that of the loop's other entries.
+        """
+        self._round = round
+        state = PassedState(graph)
+        self._scope = LoopScope(statement, passed, state)
+        values = self._scope.read()
+        changed = scope_of(round).kept.setdefault("changed variables", set[Path]())
+        self.numbers = OwnNumbers(self._scope, values, state, changed)
+        self._objects = OwnObjects(self._scope, values, state)
+        self._boundaries = 0
+        self._is_ahead_of_snapshot = False
+        self._reported = set[Path]()
+        self._saved: tuple[Stored, Listing] | None = None
+
+    @property
+    def names_of_one_job(self) -> set[str]:
+        """The variables of the set-up that no resume restores."""
+        return {path[0] for path in self.numbers.first if len(path) == 1 and self.numbers.is_of_one_job(path)}
+
+    def is_saved_whole(self, value: object) -> bool:
+        return self._objects.is_saved_whole(value)
+
+    def object_entries(self) -> dict[str, object]:
+        return {entry_name(path): entry for path, entry in self._objects.entries.items()}
+
+    # ---- saving ---------------------------------------------------------------------------------------------------
+
+    def read(self) -> None:
+        """Note the present values."""
+        self._look(Look.STEP)
+
+    def moment(self) -> Moment:
+        self.read()
+        return self.numbers.stored(is_quick=False), list(self._objects.listing().whole)
+
+    def read_at_boundary(self) -> None:
+        self._boundaries += 1
+        self._is_ahead_of_snapshot = False
+        if self._boundaries <= EARLY_SURVEYS or self._boundaries % SURVEY_EVERY == 0:
+            self._look(Look.SURVEY)
+        else:
+            self._look(Look.STEP)
+
+    def read_for_checkpoint(self) -> None:
+        if self._look(Look.CHECKPOINT):
+            self._is_ahead_of_snapshot = True
+
+    @STATE_SEARCH.local(default=False)
+    def _look(self, look: Look) -> bool:
+        values = self._scope.read()
+        if not values:  # the function has returned, and has left its loop to a caller
+            return False
+        has_changed = self._objects.look(values, look)
+        self.numbers.read(values, self._is_saved_number)
+        for path in self._objects.lost.keys() - self._reported:
+            self._report_lost(path)
+        return has_changed
+
+    def _is_saved_number(self, path: Path) -> bool:
+        """The numbers of another holder may describe contents that no resume restores, as those of a buffer do."""
+        return self._scope.is_loops_own(path) or self._objects.has_saved_member(path[:-1])
+
+    def _report_lost(self, path: Path) -> None:
+        self._reported.add(path)
+        problem = _describe_loss(path, self._objects.lost[path])
+        report_inexact_resumes(f"no checkpoint holds the variable {label_of(path)}")
+        self._round.log(f"{problem}, so a resume from this step on will be refused. {_FIX}", "warning")
+
+    def state_dict_beside(self, saved: object, *, is_quick: bool = False) -> dict[str, Any]:
+        numbers: Stored = {}
+        if not STATE_SEARCH.has_failed:  # they would be those of an earlier step
+            numbers = self.numbers.stored(is_quick=is_quick)
+        return {self.RECORD: (FORMAT, numbers, *self._objects.listing())}
+
+    def find_obstacle(self) -> str | None:
+        if self._is_ahead_of_snapshot:
+            return "has changed an object in a variable that only the checkpoint of this step has noticed"
+        if (path := self._objects.find_missed_change()) is not None:
+            return f"has changed {label_of(path)} for the first time since the last checkpoint"
+        return None
+
+    # ---- restoring ------------------------------------------------------------------------------------------------
+
+    def prepare(self, record: Any) -> None:
+        """Do nothing, because `expect` has read the record before the state was complete."""
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        """Do nothing, because the frame is written only after the restore."""
+
+    def expect(self) -> None:
+        """Make `object_entries` those of the round's checkpoint. Raises StateMismatch."""
+        resume = self._round.resume
+        if resume is None:
+            return
+        if self._saved is None:
+            self._saved = _read_record()
+        _, listing = self._saved
+        absent = self._objects.expect(listing, self._scope.read())
+        is_new_rank = self._round.rank >= resume.world_size  # it has the record of a rank with other duties
+        if absent and not is_new_rank:
+            problem = f"training has changed {named(list(map(label_of, absent)))}, which the script no longer creates"
+            refuse_lost_change(LostChange(problem, "To continue, create it under the same name before the loop"))
+        self._refuse(listing.lost)
+
+    def return_to(self, moment: Moment) -> None:
+        """Assign the numbers of an earlier moment, and the restored objects whose variables had one by then.
+
+        An object that fails here may refer to a later one. `write` tries again.
+        """
+        numbers, objects = moment
+        if self._saved is not None:
+            _, listing = self._saved
+            built = [path for path, is_built in listing.whole.items() if is_built]
+            self._objects.assign_whole(listing, [*objects, *built])
+        self.numbers.write(numbers)
+
+    def write(self) -> None:
+        """Assign all that the restore has read. Raises StateMismatch."""
+        if self._saved is None:
+            return
+        numbers, listing = self._saved
+        self._saved = None
+        self._refuse(self._objects.assign_whole(listing, listing.whole))
+        self.numbers.write(numbers)
+        if is_later_job():
+            fix = "to apply a new value, assign it at the top of the loop's body"
+            for line in listed(self.numbers.describe_overridden(numbers), fix):
+                log_once(f"restore: {line}", "warning")
+        self.read()
+
+    def _refuse(self, failures: Mapping[Path, str]) -> None:
+        for path, why in failures.items():
+            refuse_lost_change(LostChange(_describe_loss(path, why), "Resume from an earlier step", is_lasting=True))
+
+
+def _read_record() -> tuple[Stored, Listing]:
+    """Checkpoints of 0.10.0 and earlier have none."""
+    state = read_entry(OWN, Received()).state
+    if not state:
+        return {}, Listing([], {}, {})
+    version, numbers, *listing = state[LateState.RECORD]
+    require_format("the record of the loop's own variables", version, FORMAT)
+    return numbers, Listing(*listing)
+
+
+def _describe_loss(path: Path, why: str) -> str:
+    return f"the object that training has left in the variable {label_of(path)} cannot be stored and restored ({why})"

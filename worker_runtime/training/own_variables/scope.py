@@ -1,0 +1,172 @@
+"""Reads and assigns the variables of the frame that runs a loop.
+
+These are its locals and its module's globals, except those that each step assigns before it reads them. A script may
+also keep its variables in a *holder*: `self`, another plain object, or a short container of objects with state dicts.
+The holders are found once, when the loop begins.
+"""
+
+import dis
+import signal
+from argparse import Namespace
+from collections.abc import Collection, Iterator, Mapping
+from inspect import CO_OPTIMIZED
+from itertools import islice
+from types import CodeType, FrameType, FunctionType
+from typing import Any
+
+from torch import nn
+
+from ....checkpoint_io.state.kinds import entries_of, has_state_dict
+from ....checkpoint_io.state.objects.nodes import MISSING, is_a
+from ....checkpoint_io.state.objects.slots import put
+from ....protocol.host.source import source_of_frame
+from ....protocol.host.source_cache import SourceCache
+from ...cpython.control_flow import ForStatement, temporaries_of
+from ...cpython.frames import FrameId, assign, locals_of
+from ...cpython.self_test import Feature, works
+from ...rank.failure import is_user_code
+from .clock_variables import clock_variables
+from .holdings import SHORT, PassedState, is_plain_object
+
+Path = tuple[Any, ...]
+"""The name of a variable, and the attributes or keys that lead from it through its holders."""
+
+_DEPTH = 2
+_HOLDERS = 64
+_ATTRIBUTES = 256
+"""Each step reads the holders, so further ones and larger ones are left out."""
+_SELF: Path = ("self",)
+
+
+def label_of(path: Path) -> str:
+    return ".".join(map(str, path))
+
+
+class LoopScope:
+    """The variables of the frame with a loop's `for` statement. Call all methods while that frame waits for the loop.
+
+    Attributes:
+        can_assign: False for a function in a version of Python whose frames perdure cannot write.
+    """
+
+    def __init__(self, statement: ForStatement, passed: Collection[str], state: PassedState) -> None:
+        """passed: the labels of the variables that the loop saves anyway."""
+        code = statement.code
+        self._frame = FrameId(statement.frame, code)
+        self._locals = set[str]()
+        if code.co_flags & CO_OPTIMIZED:
+            self._locals.update(code.co_varnames, code.co_cellvars, code.co_freevars)
+        self.can_assign = not self._locals or works(Feature.ASSIGNMENTS)
+        self._omitted = {tuple(label.split(".")) for label in passed}
+        if works(Feature.FOR_STATEMENTS):
+            self._omitted.update((name,) for name in temporaries_of(statement))
+        self._omitted.add(("__builtins__",))
+        self._assigned_attributes = set(_stored_names(code, "STORE_ATTR"))
+        self._of_one_job = set(_set_by_signal_handlers())
+        if (frame := self._frame.find()) is not None:
+            self._of_one_job.update(_computed_from_clocks(frame))
+        self._holders: list[Path] = []
+        for depth in range(1, _DEPTH + 1):
+            level = (item for item in self.read().items() if len(item[0]) == depth)
+            holders = (path for path, value in level if self._may_hold_variables(value, state))
+            self._holders += islice(holders, _HOLDERS - len(self._holders))
+
+    def _may_hold_variables(self, value: Any, state: PassedState) -> bool:
+        if state.has(value):
+            return False
+        if value.__class__ in (dict, list, tuple):
+            return len(value) <= SHORT and any(map(has_state_dict, entries_of(value).values()))
+        if is_a(value, Namespace):
+            return not self._assigned_attributes.isdisjoint(vars(value))
+        return (is_a(value, nn.Module) or is_plain_object(value)) and len(vars(value)) <= _ATTRIBUTES
+
+    def read(self) -> dict[Path, Any]:
+        """Return the variables. The result keeps their tensors alive, so do not keep it."""
+        frame = self._frame.find()
+        if frame is None:
+            return {}
+        values: dict[Path, Any] = {(name,): value for name, value in self._names_in(frame).items()}
+        for holder in self._holders:
+            for key, value in _members(values.get(holder)).items():
+                values[*holder, key] = value
+        for path in self._omitted:
+            values.pop(path, None)
+        return values
+
+    def _names_in(self, frame: FrameType) -> dict[str, Any]:
+        shared = {name: value for name, value in frame.f_globals.items() if name not in self._locals}
+        if self._locals:
+            return shared | locals_of(frame)
+        return shared
+
+    def assign(self, path: Path, value: object) -> bool:
+        """Return False if the script has no place for that variable."""
+        frame = self._frame.find()
+        if frame is None:
+            return False
+        *owners, key = path
+        if owners:
+            return _assign_member(self.read().get(tuple(owners), MISSING), key, value)
+        if key not in self._locals:
+            frame.f_globals[key] = value
+            return True
+        if self.can_assign:
+            assign(frame, {key: value})
+        return self.can_assign
+
+    def is_holder(self, path: Path) -> bool:
+        return path in self._holders
+
+    def is_loops_own(self, path: Path) -> bool:
+        """Return whether `path` is a variable, an attribute of `self`, or one that the loop's own code assigns."""
+        return len(path) == 1 or path[:-1] == _SELF or path[-1] in self._assigned_attributes
+
+    def is_of_one_job(self, path: Path) -> bool:
+        """Return whether a variable is computed from a clock or set by a signal, which must not end the next job."""
+        if len(path) == 1:
+            return path[0] in self._of_one_job
+        return f".{path[-1]}" in self._of_one_job
+
+
+def _members(holder: Any) -> Mapping[Any, Any]:
+    if holder.__class__ in (dict, list, tuple):
+        if len(holder) > SHORT:
+            return {}
+        return {key: value for key, value in entries_of(holder).items() if key.__class__ in (str, int, float)}
+    if is_a(holder, nn.Module):  # its state dict has the rest
+        return {name: value for name, value in vars(holder).items() if value.__class__ in (int, float)}
+    if is_plain_object(holder):
+        return vars(holder)
+    return {}
+
+
+def _assign_member(holder: Any, key: Any, value: object) -> bool:
+    if holder.__class__ is list:
+        if key > len(holder):
+            return False
+        holder[key : key + 1] = [value]
+        return True
+    has_place = holder.__class__ is dict or is_a(holder, nn.Module) or is_plain_object(holder)
+    if has_place:
+        put(holder, key, value)
+    return has_place
+
+
+def _computed_from_clocks(frame: FrameType) -> list[str]:
+    with SourceCache("clocks", clock_variables, list[str]) as cache:
+        return cache.get(source_of_frame(frame), frame.f_lineno) or []
+
+
+def _set_by_signal_handlers() -> Iterator[str]:
+    """Yield names as `clock_variables` does."""
+    for number in signal.valid_signals():
+        handler: Any = signal.getsignal(number)
+        handler = getattr(handler, "func", handler)  # a partial
+        handler = getattr(handler, "__func__", handler)
+        if isinstance(handler, FunctionType) and is_user_code(handler.__code__):
+            yield from _stored_names(handler.__code__, "STORE_GLOBAL", "STORE_DEREF")
+            yield from (f".{name}" for name in _stored_names(handler.__code__, "STORE_ATTR"))
+
+
+def _stored_names(code: CodeType, *operations: str) -> Iterator[str]:
+    return (instruction.argval for instruction in dis.get_instructions(code) if instruction.opname in operations)
