@@ -37,8 +37,8 @@ def test_the_commands_print_what_the_release_printed(name, job, capsys, monkeypa
     (job / "perdure.toml").write_text('save = "checkpoints"\n')  # the release has listed only that tier
     options = {}
     if name == "energon":
-        # Megatron's writer stores no digests. Its checkpoint has a subdirectory, whose size depends on the file system.
-        options = {"code": 1 if "verify" in command else 0, "varying": (*VARYING, ".0.bytes")}
+        # The release did not verify Megatron's checkpoint. The size of its subdirectory depends on the file system.
+        options = {"varying": (*VARYING, ".0.bytes", ".0.verified")}
     assert_prints(command, SAMPLE / f"{name}-{printed}", SAMPLE / f"{name}-status.json", capsys, monkeypatch, **options)
 
 

@@ -67,8 +67,8 @@ def test_the_commands_print_what_the_release_printed(job, local_tier, prefix, ca
     record_new_path(job, local_tier.glob(NODE_RECORDS))  # the listing finds the implied tier by that path
     options = {}
     if prefix == "bridge-full-":
-        # Megatron's writer stores no digests. Its checkpoint has a subdirectory, whose size depends on the file system.
-        options = {"code": 1 if "verify" in command else 0, "varying": (*VARYING, ".0.bytes")}
+        # The release did not verify Megatron's checkpoint. The size of its subdirectory depends on the file system.
+        options = {"varying": (*VARYING, ".0.bytes", ".0.verified")}
     files = SAMPLE / f"{prefix}{printed}", SAMPLE / f"{prefix}status.json"
     assert_prints(command, *files, capsys, monkeypatch, **options)
 
