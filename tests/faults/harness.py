@@ -451,7 +451,10 @@ class Job:
         # tempfile tests a directory by writing a file with a random name, which a process that is killed then leaves.
         files = [each for each in Path(self._temporary).iterdir() if not re.fullmatch(r"[a-z0-9_]{8}", each.name)]
         assert files == [], files
-        names = set(os.listdir(self.run_dir)) - {RUN_VALUES}  # a job without `save` stores those values here
+        names = set(os.listdir(self.run_dir)) - {
+            RUN_VALUES,
+            ".gitignore",
+        }  # a job without `save` stores those values here
         hidden = [name for name in names if name.startswith(".") or name.endswith(".tmp")]
         assert hidden == [], f"temporary files are left in the run directory: {hidden}"
         marks = ("perdure", self.mark, *(f"_{pid}_" for pid, _ in seen))

@@ -1,7 +1,8 @@
 """Lets Bridge save and restore the true state of an Energon loader.
 
 Bridge saves only a loader that has `save_state`. Its builder of version 0.6 and its providers for diffusion models pass
-on `iter(loader)`, a generator without that method. So the loader becomes its own iterator.
+on `iter(loader)`, a generator without that method. So the loader becomes its own iterator. A provider may also have
+read from it, to skip the consumed samples. Energon cannot restore such a loader, so Bridge gets the generator.
 
 A worker's state is a snapshot, and the number of batches that it has delivered since. After a restore, Energon 7
 forgets that number until the worker's next batch. A state that is saved in between would repeat those batches. Without
@@ -9,8 +10,10 @@ perdure that is rare, but a stop or a standby checkpoint often follows a resume 
 """
 
 import copy
+import inspect
 import os
 from collections.abc import Callable
+from importlib import import_module
 from itertools import repeat
 from types import ModuleType
 from typing import Any
@@ -19,8 +22,10 @@ from weakref import WeakKeyDictionary
 from ....checkpoint_io.format.names import committed_name
 from ....protocol.patching.patches import Patches, argument, imported_value
 from ....worker_runtime.training.boundary.files import is_url
+from ..checkpoints.resume.external_loader import BUILD_ITERATORS
 
 LOADERS = "megatron.energon.savable_loader"
+BUILDER_MODULE = "megatron.bridge.data.loaders"
 WRAPPER_MODULE = "megatron.bridge.data.energon.base_energon_datamodule"
 WRAPPER = "EnergonDataloader"
 LOAD_LOADER = "maybe_load_dataloader_state"
@@ -28,18 +33,39 @@ LOAD_LOADER = "maybe_load_dataloader_state"
 
 def keep_loader_states(patches: Patches, setup: ModuleType) -> None:
     """Apply all of this module's patches until `patches` ends. setup: Bridge's module that calls `LOAD_LOADER`"""
+    _keep_state_reachable(patches)
+    patches.wrap(setup, LOAD_LOADER, _load_if_saved)
+    correct_early_states(patches)
 
-    def iterate(loader: object) -> object:
+
+def _keep_state_reachable(patches: Patches) -> None:
+    generators = WeakKeyDictionary[Any, Any]()
+    """What `iter(loader)` would have returned."""
+
+    def iterate(original: Callable[[Any], Any], loader: Any) -> Any:
+        generator = original(loader)
+        is_plain = type(loader) is imported_value(WRAPPER_MODULE, WRAPPER)  # a subclass may iterate in its own way
+        if not is_plain or not inspect.isgenerator(generator):
+            return generator
+        generators[loader] = generator
         return loader
+
+    def build(original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        iterators = original(*args, **kwargs)
+        training = iterators[0]
+        for loader, generator in generators.items():
+            has_been_read = inspect.getgeneratorstate(generator) != inspect.GEN_CREATED
+            if has_been_read and loader is getattr(training, "iterable", None):
+                training.iterable = generator
+        return iterators
 
     def patch(module: ModuleType) -> None:
         wrapper = getattr(module, WRAPPER, None)
         if hasattr(wrapper, "restore_state"):
-            patches.replace(wrapper, "__iter__", iterate)
+            patches.wrap(wrapper, "__iter__", iterate)
 
     patches.when_imported(WRAPPER_MODULE, patch)
-    patches.wrap(setup, LOAD_LOADER, _load_if_saved)
-    correct_early_states(patches)
+    patches.wrap(import_module(BUILDER_MODULE), BUILD_ITERATORS, build)
 
 
 def _load_if_saved(original: Callable[..., None], *args: Any, **kwargs: Any) -> None:

@@ -5,87 +5,23 @@ faults: also `kill_in_loader_save`, which strikes while Bridge waits for the loa
 """
 
 import dataclasses
-import io
 import json
 import os
-import shutil
 import signal
 import sys
-import tarfile
-from pathlib import Path
 
 import perdure.megatron  # noqa: F401  (the launcher looks for this import)
 from perdure.tests.integrations.megatron import bridge_imports, tiny_bridge
-
-GIVEN = json.loads(sys.argv[1])
-sys.path.append(GIVEN.pop("energon"))  # last, because Bridge must not find its other optional dependencies first
-for module in [name for name in sys.modules if name.startswith("megatron.bridge.data.energon")]:
-    del sys.modules[module]  # these have seen a stand-in for Energon
-bridge_imports.enter_package("megatron.bridge.data.energon")
+from perdure.tests.integrations.megatron.energon_data import LENGTH, Encoder, bridges, shards
 
 # isort: split
-import torch  # noqa: E402
-from megatron.bridge.data.base import DatasetProvider  # noqa: E402
-from megatron.bridge.data.energon import base_energon_datamodule as bridges  # noqa: E402
-from megatron.energon import TaskEncoder, stateless  # noqa: E402
-from megatron.energon.flavors.webdataset.base_webdataset import BaseWebdatasetFactory  # noqa: E402
+from megatron.bridge.data.base import DatasetProvider
 
-LENGTH = 16
+GIVEN = json.loads(sys.argv[1])
+del GIVEN["energon"]
 WORKERS = 3
 """A step has fewer microbatches, so some workers have not delivered when the first step after a resume ends."""
 usual_recipe = tiny_bridge.recipe
-
-
-def shards(count=6, samples=600):
-    """Return a data set in which each sample is its own number. Several ranks may write it at once."""
-    if not os.path.exists("shards"):
-        own = Path(f"shards{os.getpid()}").absolute()
-        own.mkdir()
-        names = [f"{shard}.tar" for shard in range(count)]
-        for shard, name in enumerate(names):
-            with tarfile.open(own / name, "w") as archive:
-                for number in range(shard, samples, count):
-                    member = tarfile.TarInfo(f"{number}.txt")
-                    member.size = len(str(number))
-                    archive.addfile(member, io.BytesIO(str(number).encode()))
-        BaseWebdatasetFactory.prepare_dataset(own, names, split_parts_patterns=[("train", ".*")], workers=1)
-        kind = "sample_type: {__module__: megatron.energon, __class__: TextSample}\nfield_map: {text: txt}\n"
-        (own / ".nv-meta/dataset.yaml").write_text(kind)
-        try:
-            own.rename("shards")
-        except OSError:
-            shutil.rmtree(own)
-    return os.path.abspath("shards")
-
-
-def tokens_of(pack):
-    draws = [torch.Generator().manual_seed(int(number)) for number in pack.text.split()]
-    return torch.cat([torch.randint(255, (LENGTH // len(draws) + 1,), generator=each) for each in draws])[: LENGTH + 1]
-
-
-class Encoder(TaskEncoder):
-    @stateless
-    def encode_sample(self, sample):
-        return sample
-
-    def select_samples_to_pack(self, samples):
-        ordered = sorted(samples, key=lambda sample: sample.text)
-        return [ordered[first : first + 2] for first in range(0, len(ordered), 2)]
-
-    @stateless
-    def pack_selected_samples(self, samples):
-        return dataclasses.replace(samples[0], text=" ".join(sample.text for sample in samples))
-
-    @stateless
-    def batch(self, packs):
-        text = torch.stack([tokens_of(pack) for pack in packs])
-        return {
-            "tokens": text[:, :-1].clone(),
-            "labels": text[:, 1:].clone(),
-            "loss_mask": torch.ones(len(text), LENGTH),
-            "position_ids": torch.arange(LENGTH).repeat(len(text), 1),
-            "attention_mask": ~torch.ones(len(text), 1, LENGTH, LENGTH).tril().bool(),
-        }
 
 
 def new_loader(pg_collection=None):

@@ -3,6 +3,7 @@
 import json
 import re
 import shutil
+import signal
 import tarfile
 
 import pytest
@@ -10,7 +11,8 @@ import pytest
 from ...mentions import Mentions
 from ..extra_packages import python_path
 from .conftest import HERE
-from .jobs import DEADLINE_S, IN_PROCESS, logged, options, reports, resumed_from, tracked_step, weights
+from .fp8_jobs import fp8_options, states
+from .jobs import DEADLINE_S, IN_PROCESS, TWO_STAGES, logged, options, reports, resumed_from, tracked_step, weights
 from .test_replication_alone import EVENTS, STEP, WITH_SPARE, private_directory_of, take_node_of_rank_0
 
 pytestmark = [pytest.mark.fault, pytest.mark.xdist_group("bridge")]
@@ -86,6 +88,36 @@ def test_a_pipeline_goes_through_the_faults_of_the_guides_column(pretrain, asser
     }
 
 
+def test_bridge_0_6_needs_no_option_for_an_exception_a_kill_and_a_time_limit(pretrain, plain):
+    machine = {"script": "unedited_energon_job.py", "nproc": 2, "old": "0.6"}
+    given = fp8_options("bf16", model=TWO_STAGES, train={"train_iters": 12}, checkpoint={"save_interval": 3})
+    given["energon"] = python_path("cuda/bridge-requirements")
+    expected = states(plain(given, **machine))
+    given["faults"] = ["raise:1:3", "kill:0:8", "hold:0:9"]
+
+    def submit():
+        """The run directory only shows the harness where the log is."""
+        return pretrain(given, launcher=lambda order: ["--nproc=2", "--run-dir=run"], **machine)
+
+    job = submit()
+    job.wait_for((job.home / "hold:0:9").exists, "the step of the time limit", 3 * DEADLINE_S)
+    job.agents["n0"].send_signal(signal.SIGUSR1)
+    job.wait_for(lambda: "all ranks stop after" in job.output(), "the stop", DEADLINE_S)
+    (job.home / "release:9").touch()
+    assert job.wait_end(DEADLINE_S) == 75, job.output()[-6000:]
+    stopped = max(step for _, step in states(job))
+
+    job = submit()
+    assert job.wait_end(DEADLINE_S) == 0, job.output()[-6000:]
+    start, after_exception, after_kill, after_time_limit = resumed_from(job)
+    assert 0 == start < after_exception < 3  # a standby checkpoint
+    assert after_kill >= 6
+    assert after_time_limit == stopped
+    assert states(job) == expected
+    assert not [line for line in job.log() if "external loader" in line["text"]], "each checkpoint has the state"
+
+
+@release
 def test_bridge_0_6_catches_up_a_checkpoint_without_a_state_and_then_keeps_one(pretrain, assert_like_plain):
     given = energon_options(steps=8, checkpoint=RARE | {"save_interval": 3})
     given["blocks"]["train"]["exit_interval"] = 2

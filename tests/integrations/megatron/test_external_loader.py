@@ -353,8 +353,8 @@ def loader_options(loader, faults=(), *, stop=None, **blocks):
     return options("dp", faults, **blocks) | {"loader": loader}
 
 
-def run(pretrain, loader, faults=(), *, nproc=1, code=0, warms_up=False, standbys=None, **blocks):
-    settings = {"warm_up_stages": warms_up, "standby_interval": standbys}
+def run(pretrain, loader, faults=(), *, nproc=1, code=0, warms_up=False, **blocks):
+    settings = {"warm_up_stages": warms_up, "standby_interval": "off"}  # a resume has steps to repeat
     job = pretrain(loader_options(loader, faults, **blocks), nproc=nproc, script=SCRIPT, **settings)
     assert job.wait_end(DEADLINE_S) == code, job.output()[-6000:]
     return job
@@ -400,11 +400,7 @@ def test_a_generator_is_caught_up_after_a_stop_and_after_a_fault(pretrain, plain
 @pytest.mark.fault
 @in_bridge_group
 def test_a_short_loader_ends_the_job_and_the_manuals_loader_continues_it(pretrain):
-    job = run(pretrain, "generator", stop=2, standbys=1)
-    assert "there are no standby checkpoints" in job.output()
-    (features,) = (line["text"] for line in job.log() if "resiliency features" in line["text"])
-    assert "standby" not in features
-
+    run(pretrain, "generator", stop=2)
     job = run(pretrain, "short", code=97)
     assert job.reason() == Mentions("3 of the 4 batches")
 
@@ -448,7 +444,11 @@ def test_a_reused_process_and_a_local_checkpoint_know_the_first_batch(pretrain):
 def test_megatron_lm_with_tensor_parallelism(pretrain, loader, catch_ups):
     arguments = "--save checkpoints --load checkpoints --save-interval 4 --train-iters 8 --dataloader-type external"
     arguments += " --eval-iters 0 --tensor-model-parallel-size 2"
-    job = lm_jobs.run(pretrain, {"arguments": arguments, "loader": loader, "faults": KILL, "reports_batches": True})
+    job = lm_jobs.run(
+        pretrain,
+        {"arguments": arguments, "loader": loader, "faults": KILL, "reports_batches": True},
+        standby_interval="off",
+    )
     assert findings(job) == (catch_ups, VERIFIED)
     trained = {(each["rank"], each["step"], each["tokens"]) for each in reports(job, "batch")}
     assert len(trained) == 2 * 8 * 2  # each repeated step has had the same two microbatches

@@ -15,6 +15,7 @@ from perdure.integrations.megatron.checkpoints.resume import loading
 from perdure.integrations.megatron.checkpoints.standbys import eligibility, saving
 from perdure.integrations.megatron.checkpoints.standbys.local_save import find_unsaved
 from perdure.protocol.errors import is_permanent
+from perdure.protocol.patching.patches import Patches
 
 from ...mentions import Mentions
 
@@ -178,3 +179,33 @@ def test_other_checkpoints_are_left_to_bridge(load, chosen):
     restore = MagicMock()
     load.restore_loader(Loader(), restore)
     restore.assert_called_once_with()
+
+
+@pytest.mark.parametrize("skipped", [0, 2])
+def test_iter_keeps_energons_state_unless_the_provider_has_read_from_it(monkeypatch, skipped):
+    class EnergonDataloader(Loader):
+        __module__ = "megatron"
+
+        def __init__(self):
+            self.numbers = (number for number in range(9))
+
+        def __next__(self):
+            return next(self.numbers)
+
+        def __iter__(self):
+            return self.numbers
+
+    def build():
+        batches = iter(EnergonDataloader())
+        for _ in range(skipped):
+            next(batches)
+        return SimpleNamespace(iterable=batches), None, None
+
+    builder = SimpleNamespace(build_train_valid_test_data_iterators=build)
+    monkeypatch.setitem(sys.modules, energon.BUILDER_MODULE, builder)
+    monkeypatch.setitem(sys.modules, energon.WRAPPER_MODULE, SimpleNamespace(EnergonDataloader=EnergonDataloader))
+    with Patches() as patches:
+        energon.keep_loader_states(patches, SimpleNamespace(maybe_load_dataloader_state=lambda: None))
+        loader = builder.build_train_valid_test_data_iterators()[0].iterable
+    assert hasattr(loader, "restore_state") == (skipped == 0)
+    assert next(loader) == skipped
