@@ -35,3 +35,13 @@ def test_fsdp2(launch, tmp_path, gpus, framework):
     resumed = run.survive(FAULTS, framework=framework)
     assert run.digests() == run.run_alone()
     assert resumed == [4, 6, 11, 12, 16]
+
+
+@pytest.mark.release
+@pytest.mark.parametrize("state_dict_type", ["sharded", "full"])
+def test_lightnings_fsdp_strategy_continues_with_the_next_batch(launch, tmp_path, gpus, state_dict_type):
+    run = GpuScript(launch, tmp_path, gpus, "cuda_lightning", popen=FrameworksPopen, fsdp1=state_dict_type)
+    job = run.run_job({"step 5": "raise 1", "step 11": "kill 0"}, framework="lightning")
+    assert "fallback level" in job.output()
+    assert run.first_steps() == [1, 4, 11]
+    assert run.digests() == run.run_alone()

@@ -4,6 +4,9 @@ The reference is the same script without perdure.
 """
 
 import json
+import os
+import shutil
+import sys
 from itertools import chain
 
 import pytest
@@ -12,13 +15,17 @@ import torch
 from perdure.integrations.lightning.positions import ENTRY
 from perdure.protocol.exit_codes import ExitCode
 
+from ...integrations.extra_packages import python_path
 from ...mentions import Mentions
 from ...suites import in_release
+from ...tree import ROOT
 from ..decorated_trainers import _preload as _preload
 from ..decorated_trainers import script as script
+from ..framework_scripts import SCRIPTS, library_variables  # noqa: F401
 
 pytestmark = [pytest.mark.fault, pytest.mark.xdist_group("integrations")]
 
+STORED = ROOT / "tests" / "stored"
 OWN = {"own_strategy": True, "resumes": False}
 EPOCHS = {"max_steps": -1, "max_epochs": 3}
 WORKERS = {"num_workers": 2, "persistent_workers": True}
@@ -68,6 +75,27 @@ def test_the_next_job_continues_the_epoch_that_lightnings_should_stop_has_ended(
     assert [line.split()[1] for line in (run.work / "steps").read_text().splitlines()] == list(map(str, range(1, 19)))
     if "old" not in options:  # Lightning's own restart logic skips the hook that sets the loss's weight
         assert run.digests() == run.run_alone()
+
+
+@pytest.mark.release
+def test_lightning_with_deepspeed_continues_with_the_next_batch(script, library_variables):  # noqa: F811
+    run = script("lightning", stage=2)
+    run.command = [sys.executable, str(SCRIPTS / "deepspeed_lightning.py")]
+    run.env |= library_variables | {"PYTHONPATH": os.pathsep.join([python_path("deepspeed"), str(SCRIPTS)])}
+    job = run.run_job({"step 9": "kill 1"}, framework="lightning", save_interval=4, cold=True)
+    assert "DeepSpeedStrategy" in job.output()
+    assert run.first_steps() == [1, 9]
+    assert run.digests() == run.run_alone()
+
+
+def test_without_save_the_script_can_pass_a_stored_checkpoint_with_positions(script):
+    """The sample is the script's checkpoint of step 10, in the middle of the second epoch."""
+    run = script("lightning", 1)
+    shutil.unpack_archive(STORED / "lightning-positions-1.tar.xz", run.work, filter="data")
+    run.run_job({}, save=False)
+    assert run.first_steps() == [11]
+    # The generators and so the data order are the same on all machines, but the weights are not.
+    assert run.digests()[0].split()[-1] == (run.work / "noise").read_text()
 
 
 def samples_of(run):

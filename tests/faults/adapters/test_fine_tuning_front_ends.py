@@ -41,10 +41,14 @@ def swift(inputs):
     config = {**TRAINER, "model": f"{inputs}/model", "model_type": "llama", "dataset": f"{inputs}/texts/train.jsonl"}
     config |= {"template": "default", "torch_dtype": "float32", "ddp_backend": "gloo", "dataloader_num_workers": 0}
     config |= {"check_model": False, "use_hf": True}
-    # The training begins from the weights of a checkpoint. A restart must not drop the optimizer's state again.
-    config |= {"resume_from_checkpoint": f"{inputs}/model", "resume_only_model": True, "ignore_data_skip": True}
-    config |= {"tuner_type": "full"}
     return "env NPROC_PER_NODE=2 swift sft {}", config
+
+
+def swift_from_weights(inputs):
+    """Only the training's beginning may drop the optimizer's state and the position in the data."""
+    line, config = swift(inputs)
+    config |= {"resume_from_checkpoint": f"{inputs}/model", "resume_only_model": True, "ignore_data_skip": True}
+    return line, config | {"tuner_type": "full"}
 
 
 def axolotl(inputs):
@@ -88,6 +92,7 @@ def losses_in(directory):
     [
         pytest.param(llamafactory, "release/llamafactory", 6, id="llamafactory"),
         pytest.param(swift, "release/ms-swift", 5, id="swift"),
+        pytest.param(swift_from_weights, "release/ms-swift", 5, id="swift-resume-only-model"),
         pytest.param(axolotl, "release/axolotl", 5, id="axolotl"),
         pytest.param(trl, "trl", 6, id="trl"),
     ],

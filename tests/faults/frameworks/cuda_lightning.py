@@ -40,6 +40,8 @@ torch.cuda.manual_seed_all(rank())
 options = {"strategy": "ddp", "precision": "16-mixed"}
 if OPTIONS.get("fsdp"):
     options = {"strategy": pl.strategies.ModelParallelStrategy(2, 1), "precision": "bf16-mixed"}
+if OPTIONS.get("fsdp1"):
+    options = {"strategy": pl.strategies.FSDPStrategy(state_dict_type=OPTIONS["fsdp1"])}
 trainer = pl.Trainer(
     accelerator="cuda",
     devices=2,

@@ -144,7 +144,7 @@ def _layers(loader: object) -> tuple[Any, Any, Any]:
     sampler: Any = getattr(loader, "batch_sampler", None)
     if sampler is None:
         sampler = getattr(loader, "sampler", None)
-    if sampler.__class__.__name__ == "BatchSamplerShard":
+    if sampler.__class__.__name__ == "BatchSamplerShard" and hasattr(sampler, "batch_sampler"):  # not ms-swift's
         shard = sampler
         sampler = sampler.batch_sampler
     kind = sampler.__class__
