@@ -71,7 +71,7 @@ def staged(path: str | os.PathLike[str]) -> Generator[Path]:
     """Yield a path with the same name, whose file becomes `path` if the block succeeds.
 
     Several ranks or jobs may build the same file at once, with the same content. The first to finish removes the
-    others' files, because it cannot tell them from those of killed writers.
+    others' files, because they look like those of killed writers.
     """
     final = Path(path)
     if final.is_symlink():

@@ -162,7 +162,7 @@ class _Loaders:
         self._recorder = BeginningRecorder(self._load.origin, self._step, consumed)
 
     def _continues_data(self) -> bool:
-        """Whether the steps before this round have read from the same loader, as far as the options tell."""
+        """Whether the steps before this round have read from the same loader, according to the options."""
         load = self._load
         if load.own_checkpoint is not None:
             return True
