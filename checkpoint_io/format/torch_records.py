@@ -16,6 +16,7 @@ from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import closing
 from enum import Enum, auto
+from pathlib import PurePath
 from typing import Any, BinaryIO, NamedTuple, cast
 
 from ..storage.location import Location, storage
@@ -162,7 +163,7 @@ def _file_name(path: Any) -> str:
     """path: a string, or the stand-in for a path of pathlib."""
     if isinstance(path, str):
         return path
-    return os.path.join(*path.arguments)
+    return str(PurePath(*path.arguments))
 
 
 class _StandIn:

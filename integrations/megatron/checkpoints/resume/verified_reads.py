@@ -9,13 +9,12 @@ nothing can stand in for. So the job ends, and that directory is left as it is.
 """
 
 import io
-import os
 from collections.abc import Callable
 from pathlib import Path
 from typing import IO, Any, NoReturn
 
 import torch
-from torch.distributed.checkpoint import FileSystemReader
+from torch.distributed.checkpoint.filesystem import FileSystemReader
 
 from .....checkpoint_io.directory.verify import PartialVerification
 from .....checkpoint_io.format.overwritten import has_own_manifest
@@ -87,10 +86,10 @@ class _VerifiedReads:
 
     def before_open(self, call: Call) -> None:
         """Verify the files that Megatron reads with `torch.load`: `COMMON`, and all those of its format `torch`."""
-        name = call.get(0, "name_or_buffer")
-        if call.get(1, "mode") != "rb" or not isinstance(name, str | os.PathLike):
+        name: object = call.get(0, "name_or_buffer")
+        if call.get(1, "mode") != "rb" or not isinstance(name, str | Path):
             return
-        path = Path(str(name))
+        path = Path(name)
         if path.parent.name.startswith(RANK_PREFIX):
             checkpoint = path.parent.parent
         elif path.name == COMMON:
