@@ -14,7 +14,7 @@ FLAWED = Path(__file__).with_name("flawed")
 
 
 @pytest.mark.smoke
-def test_a_model_outside_the_state_differs(rehearse, work):
+def test_a_tensor_outside_the_state_differs(rehearse, work):
     (work / "main.py").write_text("from hidden_average import train\ntrain()")
     report = rehearse("differs", "-m", "main", steps=8, env={"PYTHONPATH": str(FLAWED)})
     assert report["difference"]["objects"] == ["average"]

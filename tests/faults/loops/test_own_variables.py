@@ -175,6 +175,36 @@ def test_all_ranks_save_a_sharded_average_and_none_a_sharded_teacher(launch, tmp
     assert script.run_job({}, nproc=1)["result 0"] == expected["result 0"]
 
 
+FLAT = """
+    from torch.distributed.fsdp import FullyShardedDataParallel
+
+    dist.init_process_group("gloo")
+    layer = nn.Linear(3, 4)
+    model, ema, teacher = [FullyShardedDataParallel(copy.deepcopy(layer), device_id=torch.device("cpu")) for _ in range(3)]
+    optimizer = torch.optim.SGD(model.parameters(), 0.1)
+    for step, _ in perdure.steps(6, model=model, optimizer=optimizer):  # was: for step in range(1, 7):
+        with torch.no_grad():
+            target = teacher(DATA) + 1
+        optimizer.zero_grad()
+        (model(DATA) - target).square().mean().backward()
+        optimizer.step()
+        if RANK == 0:  # the other rank's shard stands for frozen weights
+            next(ema.parameters()).data.lerp_(next(model.parameters()).data, 0.5)
+    report(ema)
+    dist.destroy_process_group()
+    """
+
+
+@pytest.mark.release
+def test_the_ranks_of_fsdp1_save_an_average_together(launch, tmp_path):
+    script = Script(launch, tmp_path, FLAT)
+    expected = script.run_original(nproc=2)
+    assert script.run_job({}, nproc=2, exit_interval=3) == {}
+    assert script.run_job({}, nproc=2) == expected
+    saved = FileSystemReader(tmp_path / "saves/iter_0000006").read_metadata().state_dict_metadata
+    assert {name.split(".")[1] for name in saved if name.startswith("perdure_objects.")} == {"ema"}
+
+
 def test_an_object_that_cannot_be_stored_refuses_the_resume_and_not_the_job(launch, tmp_path):
     source = """
     model, kept = nn.Linear(3, 3), None
@@ -190,3 +220,16 @@ def test_an_object_that_cannot_be_stored_refuses_the_resume_and_not_the_job(laun
     assert script.run_job({}, code=97) == {}
     assert script.job.reason() == Mentions("variable kept", "inexact_data=allow")
     assert "True" in script.run_job({}, inexact_data="allow")["result 0"]
+
+
+def test_a_position_in_one_ranks_share_refuses_another_world_size(launch, tmp_path):
+    source = """
+    position, tokens = RANK, 0
+    for step, _ in perdure.steps(6):
+        tokens += 1 + RANK
+        position += int(os.environ["WORLD_SIZE"])
+    """
+    script = Script(launch, tmp_path, source)
+    script.run_job({}, nproc=2, exit_interval=2)
+    script.run_job({}, nproc=1, code=97)
+    assert script.job.output() == Mentions("position is a position")

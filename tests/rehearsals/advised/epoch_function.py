@@ -25,13 +25,13 @@ class Trainer:
         model = toy.mlp()
         sgd = torch.optim.SGD(model.parameters(), 0.1)
         loader = DataLoader(toy.vectors(12), 4, shuffle=True)
-        best, self.decay = 10.0, 1.0
+        best, self.decay = torch.full((2,), 10.0), torch.ones(2)
         for epoch, batches in perdure.epochs(4, model=model, sgd=sgd, loader=loader, best=best, decay=self.decay):
-            sgd.param_groups[0]["lr"] *= self.decay
+            sgd.param_groups[0]["lr"] *= self.decay[0].item()
             loss = train_one_epoch(model, sgd, batches)
             best, self.decay = 0.5 * best + loss, 0.9 * self.decay
             if epoch % 2 == 1:
-                sgd.param_groups[0]["weight_decay"] = 0.01 * best
+                sgd.param_groups[0]["weight_decay"] = 0.01 * best[0].item()
 
 
 if __name__ == "__main__":

@@ -28,7 +28,7 @@ average = torch.optim.swa_utils.AveragedModel(model)
 noise = np.random.default_rng(0)
 X = torch.randn(4, 8)
 baseline = 0.0
-stale = 0
+stale = ""
 first_loss = None
 first = {"norm": None}
 calls = {"count": 0}
@@ -53,16 +53,16 @@ for step, (x, y) in loop:
         X = torch.randn(4, 8)
         loss = F.cross_entropy(logits, y)
         if step == 1:
-            first_loss = loss.item()
-            first["norm"] = x.norm().item()
+            first_loss = loss.item().hex()
+            first["norm"] = x.norm().item().hex()
         baseline += 0.1 * (loss.item() - baseline)
         optimizer.zero_grad()
-        (loss * decay() * baseline / first_loss / first["norm"]).backward()
+        (loss * decay() * baseline / float.fromhex(first_loss) / float.fromhex(first["norm"])).backward()
         optimizer.step()
         average.update_parameters(model)
-        stale += 1
+        stale += "."
     except Exception as error:
         print(error)
         raise
-    if stale == 6:
+    if len(stale) == 6:
         break

@@ -5,9 +5,10 @@
 | A number | Once training has changed it | Assigns it | `numbers` |
 | The set-up's object with a state dict | Once its tensors have changed | Loads its state dict | `built_objects` |
 | One that the loop creates, or a copy of the weights | Whole | Assigns it | `whole_objects` |
+| Data whose assignment a saved number guards | Whole | Assigns it | `whole_objects` |
 
-`scope` finds the variables, `clock_variables` those that belong to one job, and `holdings` the tensors in a value.
-`entry` connects all of them to a loop's state.
+`scope` finds the variables, `source_facts` their times and guards, and `holdings` the tensors in a value.
+`objects` chooses the form of each object, and `entry` connects all of them to a loop's state.
 
 Other values stay as the set-up leaves them. A flag may guard the set-up of something that no checkpoint has, and a list
 or a tensor may be a cache or a buffer of inputs that each step overwrites.

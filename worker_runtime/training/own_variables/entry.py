@@ -1,11 +1,13 @@
 """The loop's own variables as entries of its state: one record, and one further entry for each saved object."""
 
 from collections.abc import Collection, Mapping
+from types import FunctionType, ModuleType
 from typing import Any
 
 from ....checkpoint_io.format.names import named
 from ....checkpoint_io.state.kinds import LateState
 from ....checkpoint_io.state.objects.graph import Graph
+from ....checkpoint_io.state.objects.nodes import MISSING, is_a, is_leaf
 from ....checkpoint_io.state.options import listed
 from ....protocol.formats import require_format
 from ....protocol.optional.switches import STATE_SEARCH
@@ -13,7 +15,7 @@ from ...cpython.control_flow import ForStatement
 from ...rank.round import Round, scope_of
 from ...resume_check.lost_changes import LostChange
 from ..data.resizing import is_later_job, log_once, read_entry
-from ..job_requests import report_inexact_resumes
+from ..job_requests import report_inexact_resumes, report_warning
 from ..state.doubts import refuse_lost_change
 from ..state.variable_records import Received
 from .holdings import PassedState
@@ -47,7 +49,9 @@ class OwnVariables(LateState):
         values = self._scope.read()
         changed = scope_of(round).kept.setdefault("changed variables", set[Path]())
         self.numbers = OwnNumbers(self._scope, values, state, changed)
-        self._objects = OwnObjects(self._scope, values, state)
+        self._objects = OwnObjects(self._scope, values, state, self.numbers)
+        self._untouched = {path: value for path, value in values.items() if _is_inert(value) and path not in changed}
+        """Most variables are options or imports. One comparison is enough for those."""
         self._boundaries = 0
         self._is_ahead_of_snapshot = False
         self._reported = set[Path]()
@@ -91,8 +95,14 @@ class OwnVariables(LateState):
         values = self._scope.read()
         if not values:  # the function has returned, and has left its loop to a caller
             return False
-        has_changed = self._objects.look(values, look)
+        untouched = self._untouched
+        values = {path: value for path, value in values.items() if untouched.get(path, MISSING) is not value}
+        for path in untouched.keys() & values.keys():
+            del untouched[path]
         self.numbers.read(values, self._is_saved_number)
+        has_changed = self._objects.look(values, look)
+        if has_changed:  # the numbers of its holder count from now on
+            self.numbers.read(values, self._is_saved_number)
         for path in self._objects.lost.keys() - self._reported:
             self._report_lost(path)
         return has_changed
@@ -105,7 +115,7 @@ class OwnVariables(LateState):
         self._reported.add(path)
         problem = _describe_loss(path, self._objects.lost[path])
         report_inexact_resumes(f"no checkpoint holds the variable {label_of(path)}")
-        self._round.log(f"{problem}, so a resume from this step on will be refused. {_FIX}", "warning")
+        report_warning(f"{problem}, so a resume from this step on will be refused. {_FIX}")
 
     def state_dict_beside(self, saved: object, *, is_quick: bool = False) -> dict[str, Any]:
         numbers: Stored = {}
@@ -153,7 +163,7 @@ class OwnVariables(LateState):
             _, listing = self._saved
             built = [path for path, is_built in listing.whole.items() if is_built]
             self._objects.assign_whole(listing, [*objects, *built])
-        self.numbers.write(numbers)
+        self._write_numbers(numbers)
 
     def write(self) -> None:
         """Assign all that the restore has read. Raises StateMismatch."""
@@ -162,16 +172,25 @@ class OwnVariables(LateState):
         numbers, listing = self._saved
         self._saved = None
         self._refuse(self._objects.assign_whole(listing, listing.whole))
-        self.numbers.write(numbers)
+        self._write_numbers(numbers)
         if is_later_job():
             fix = "to apply a new value, assign it at the top of the loop's body"
             for line in listed(self.numbers.describe_overridden(numbers), fix):
                 log_once(f"restore: {line}", "warning")
         self.read()
 
+    def _write_numbers(self, numbers: Stored) -> None:
+        self.numbers.write(numbers)
+        for path in numbers:
+            self._untouched.pop(path, None)
+
     def _refuse(self, failures: Mapping[Path, str]) -> None:
         for path, why in failures.items():
             refuse_lost_change(LostChange(_describe_loss(path, why), "Resume from an earlier step", is_lasting=True))
+
+
+def _is_inert(value: object) -> bool:
+    return is_leaf(value) or is_a(value, ModuleType | FunctionType | type)
 
 
 def _read_record() -> tuple[Stored, Listing]:

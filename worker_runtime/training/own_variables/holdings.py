@@ -7,6 +7,7 @@ from functools import cached_property
 from itertools import islice
 from typing import Any
 
+import numpy as np
 import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
@@ -18,7 +19,7 @@ from ....checkpoint_io.state.comparing import memory_of
 from ....checkpoint_io.state.fsdp1 import sharded_units
 from ....checkpoint_io.state.kinds import entries_of, has_plain_attributes, has_state_dict, objects_in
 from ....checkpoint_io.state.objects.graph import Graph
-from ....checkpoint_io.state.objects.nodes import NOT_PERSISTENT, Form, class_of, is_a
+from ....checkpoint_io.state.objects.nodes import NOT_PERSISTENT, Form, class_of, is_a, is_leaf
 from ....checkpoint_io.state.objects.process import Locality
 from ....checkpoint_io.state.subclasses import address_of, plain_parts
 
@@ -45,32 +46,36 @@ class PassedState:
     def shares_memory_with(self, tensor: Tensor) -> bool:
         return self.has(tensor) or _storage_of(tensor) in self._storages
 
-    def path_of_view(self, tensor: Tensor) -> str | None:
-        """Return the path of the passed tensor that `tensor` is detached from, as the entries of a state dict are."""
+    def place_of(self, tensor: Tensor) -> tuple[str, int] | None:
+        """Return the entry and the number of the passed weight that `tensor` is, or is detached from."""
         if not self.shares_memory_with(tensor):
             return None
-        return self._views.get(memory_of(tensor))
+        return self._places.get(memory_of(tensor))
+
+    def weight_at(self, entry: str, number: int) -> Tensor:
+        return self._by_entry[entry][number]
 
     def forget_addresses(self) -> None:
-        """Call this before a search, because training may have moved tensors, and others may have their memory."""
-        vars(self).pop("_storages", None)
-        vars(self).pop("_views", None)
+        """Call this before a search, because training may have added or moved tensors."""
+        for name in ("_by_entry", "_storages", "_places"):
+            vars(self).pop(name, None)
 
-    def _tensors(self) -> dict[str, Tensor]:
-        nodes = self.graph.nodes.items()
-        return {path: node.value for path, node in nodes if node.form is Form.TENSOR and address_of(node.value)}
+    @cached_property
+    def _by_entry(self) -> dict[str, list[Tensor]]:
+        return {name: list(_tensors_of(root.value, is_resharding=False)) for name, root in self.graph.roots.items()}
+
+    def _weights(self) -> list[Tensor]:
+        return [tensor for tensors in self._by_entry.values() for tensor in tensors]
 
     @cached_property
     def _storages(self) -> set[int]:
-        return {_storage_of(tensor) for tensor in (*self._tensors().values(), *self._weights())} - {0}
+        built = (node.value for node in self.graph.nodes.values() if node.form is Form.TENSOR)
+        return set(map(_storage_of, (*built, *self._weights()))) - {0}
 
     @cached_property
-    def _views(self) -> dict[object, str]:
-        return {memory_of(tensor): path for path, tensor in self._tensors().items()}
-
-    def _weights(self) -> list[Tensor]:
-        models = (root.value for root in self.graph.roots.values())
-        return [tensor for model in models for tensor in _tensors_of(model, is_resharding=False)]
+    def _places(self) -> dict[object, tuple[str, int]]:
+        numbered = ((name, *pair) for name, tensors in self._by_entry.items() for pair in enumerate(tensors))
+        return {memory_of(tensor): (name, number) for name, number, tensor in numbered if address_of(tensor)}
 
     @cached_property
     def _shapes(self) -> list[torch.Size]:
@@ -144,6 +149,13 @@ def members_of(value: Any) -> Collection[Any]:
     if is_a(value, nn.Module) or is_plain_object(value):
         return vars(value).values()
     return ()
+
+
+def is_data(value: Any, depth: int = _DEPTH) -> bool:
+    """Return whether `value` consists of texts, numbers, tensors and arrays."""
+    if class_of(value) in CONTAINERS:
+        return depth > 0 and all(is_data(member, depth - 1) for member in members_of(value))
+    return is_leaf(value) or class_of(value) in (Tensor, np.ndarray)
 
 
 def wraps_training(value: object, state: PassedState) -> bool:

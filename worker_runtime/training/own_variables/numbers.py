@@ -1,6 +1,6 @@
 """The numbers in a loop's own variables: those of Python and NumPy, and tensors with one element."""
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -46,12 +46,12 @@ class OwnNumbers:
         self._scope = scope
         self._state = state
         self._changed = changed
-        self.first = {path: value for path, value in values.items() if self._is_number(value)}
+        self.first = {path: value for path, value in values.items() if self.is_number(value)}
         self._versions = {path: versions([value]) for path, value in self.first.items() if is_a(value, Tensor)}
         self._timers = {path for path, value in self.first.items() if is_timer_start(value)}
         self._present: dict[Path, Any] = {}
 
-    def _is_number(self, value: Any) -> bool:
+    def is_number(self, value: Any) -> bool:
         kind = class_of(value)
         if kind is not Tensor:
             return kind in _SCALARS
@@ -65,7 +65,7 @@ class OwnNumbers:
         """Note the present values. is_saved: selects the variables to save, of those that have changed."""
         self._present = {}
         for path, value in values.items():
-            if not self._is_number(value) and (value is not None or path not in self._changed):
+            if not self.is_number(value) and (value is not None or path not in self._changed):
                 continue
             if path not in self._changed and not self._differs(path, value):
                 continue
@@ -92,6 +92,10 @@ class OwnNumbers:
         """Return those that may be a position in the data, by label."""
         integers = ((path, value) for path, value in self.first.items() if type(value) is int)
         return {label_of(path): value for path, value in integers if self._scope.is_loops_own(path)}
+
+    @property
+    def saved_paths(self) -> Collection[Path]:
+        return self._present.keys()
 
     def changed_labels(self) -> list[str]:
         """Return the labels of the numbers that a checkpoint holds."""

@@ -1,6 +1,7 @@
 """Decides which objects in a loop's own variables are saved, and in which form."""
 
 import enum
+from collections import Counter
 from collections.abc import Collection, Mapping
 from types import FunctionType
 from typing import Any, NamedTuple
@@ -8,16 +9,28 @@ from typing import Any, NamedTuple
 from torch import nn
 
 from ....checkpoint_io.state.kinds import UnsavableState
-from ....checkpoint_io.state.objects.nodes import class_of, is_a
+from ....checkpoint_io.state.objects.nodes import class_of, is_a, is_leaf
 from ....checkpoint_io.state.subclasses import address_of
 from ....protocol.host.notes import described
 from .built_objects import DormantObject, check_savable, entry_for
-from .holdings import CONTAINERS, SHORT, PassedState, is_plain_object, is_stateful_object, members_of, wraps_training
+from .holdings import (
+    CONTAINERS,
+    SHORT,
+    PassedState,
+    is_data,
+    is_plain_object,
+    is_stateful_object,
+    members_of,
+    wraps_training,
+)
+from .numbers import OwnNumbers
 from .scope import LoopScope, Path, label_of
 from .whole_objects import Surroundings, WholeObject
 
 OBJECTS = "perdure_objects"
 """Begins the name of each object's entry in a state."""
+_MOST_EDITS = 4
+"""Guarded data that steps change in place more often collects values for a log, and would slow each step."""
 
 
 class Look(enum.Enum):
@@ -53,11 +66,14 @@ class OwnObjects:
         lost: As in `Listing`.
     """
 
-    def __init__(self, scope: LoopScope, values: Mapping[Path, Any], state: PassedState) -> None:
+    def __init__(self, scope: LoopScope, values: Mapping[Path, Any], state: PassedState, numbers: OwnNumbers) -> None:
         self._scope = scope
+        self._numbers = numbers
         self._state = state
         self._built_ids = {path: id(value) for path, value in values.items()}
         """Of the variables that still have the value of the set-up."""
+        self._built_leaves = list(filter(is_leaf, values.values()))
+        """Keeps their IDs from being used again."""
         self._definitions = {path: value for path, value in values.items() if _is_local_definition(value)}
         self._dormant: dict[Path, DormantObject] = {}
         self._built: dict[Path, Any] = {}
@@ -66,6 +82,9 @@ class OwnObjects:
         """The objects of the set-up that need no further look: those whose tensors another one has, and lost ones."""
         self._signs: dict[Path, tuple[int, ...]] = {}
         """Of the values that were examined last, and are not saved."""
+        self._guards = set[Path]()
+        """The numbers that were saved at that time."""
+        self._edits = Counter[Path]()
         self.entries: dict[Path, object] = {}
         self.lost: dict[Path, str] = {}
         self._watch_built(values)
@@ -110,6 +129,9 @@ class OwnObjects:
     def look(self, values: Mapping[Path, Any], look: Look) -> bool:
         """Update `entries`. Return whether they now hold something else."""
         before = dict(self.entries)
+        if self._guards != self._numbers.saved_paths:
+            self._guards = set(self._numbers.saved_paths)
+            self._signs.clear()
         has_changed = False
         if look is Look.CHECKPOINT and (self._dormant or self.entries):
             self._state.forget_addresses()
@@ -118,7 +140,7 @@ class OwnObjects:
         for path, value in values.items():
             if self._built_ids.get(path, id(value)) != id(value):
                 self._forget(path)
-            if _may_hold_weights(value) and not self._is_inside_object(path):
+            if (_may_hold_weights(value) or self._is_guarded(path, value)) and not self._is_inside_object(path):
                 has_changed |= self._look_at(path, value, values, look)
             elif path in self.entries or path in self.lost:
                 self._forget(path)
@@ -128,6 +150,12 @@ class OwnObjects:
         for known in (self._built_ids, self._dormant, self._built, self._signs, self.entries, self.lost):
             known.pop(path, None)
         self._aliases.discard(path)
+
+    def _is_guarded(self, path: Path, value: object) -> bool:
+        """Return whether training has assigned `value`, which is neither a number nor a flag, behind a saved guard."""
+        if path in self._built_ids or value is None or type(value) is bool or self._numbers.is_number(value):
+            return False
+        return self._scope.is_guarded_by(path, self._numbers.saved_paths) and not self._scope.is_of_one_job(path)
 
     def _is_inside_object(self, path: Path) -> bool:
         return any(path[:end] in self.entries or path[:end] in self._dormant for end in range(1, len(path)))
@@ -155,6 +183,11 @@ class OwnObjects:
         self.lost.pop(path, None)
         if self._must_store_whole(path, value):
             return self._save_whole(path, value, values)
+        self._edits[path] += isinstance(whole, WholeObject) and whole.value is value and not whole.is_current(value)
+        if self._edits[path] <= _MOST_EDITS and self._is_guarded(path, value) and is_data(value):
+            has_changed = self._save_whole(path, value, values, is_weights=False)
+            self.lost.pop(path, None)  # most such data serves only a log
+            return has_changed
         self.entries.pop(path, None)
         self._signs[path] = sign
         return False
@@ -188,13 +221,13 @@ class OwnObjects:
         self._built[path] = value
         self.entries[path] = entry_for(value, self._state)
 
-    def _save_whole(self, path: Path, value: object, values: Mapping[Path, Any]) -> bool:
+    def _save_whole(self, path: Path, value: object, values: Mapping[Path, Any], *, is_weights: bool = True) -> bool:
         whole = self.entries.get(path)
         if not isinstance(whole, WholeObject):
             whole = WholeObject()
             self._state.forget_addresses()
         try:
-            has_changed = whole.store(value, self._surroundings(path, values))
+            has_changed = whole.store(value, self._surroundings(path, values), is_weights=is_weights)
         except Exception as error:  # pickling runs the script's code, which may raise anything
             self.entries.pop(path, None)
             self._signs[path] = _sign_of(value)
@@ -220,6 +253,8 @@ class OwnObjects:
         return Listing(list(self._built), whole, dict(self.lost))
 
     def is_saved_whole(self, value: object) -> bool:
+        if is_leaf(value):  # other variables may have the same one
+            return False
         return any(isinstance(entry, WholeObject) and entry.value is value for entry in self.entries.values())
 
     def has_saved_member(self, holder: Path) -> bool:
@@ -278,7 +313,7 @@ class OwnObjects:
         else:  # the code before a batch loop may have created it again
             may_fill = id(present) not in self._built_ids.values() and not self._state.has(present)
         reused = None
-        if may_fill:
+        if may_fill and _may_hold_weights(present) and not is_a(present, tuple):
             reused = present
         value = whole.create(surroundings, reused)
         if value is not present and not self._scope.assign(path, value):
@@ -286,7 +321,7 @@ class OwnObjects:
         if self._built_ids.get(path) != id(value):
             self._built_ids.pop(path, None)
         self._aliases.discard(path)
-        whole.store(value, surroundings)
+        whole.store(value, surroundings, is_weights=self._state.holds_weights(value))
 
 
 def _may_hold_weights(value: object) -> bool:

@@ -25,8 +25,8 @@ from ...cpython.control_flow import ForStatement, temporaries_of
 from ...cpython.frames import FrameId, assign, locals_of
 from ...cpython.self_test import Feature, works
 from ...rank.failure import is_user_code
-from .clock_variables import clock_variables
 from .holdings import SHORT, PassedState, is_plain_object
+from .source_facts import SourceFacts, source_facts
 
 Path = tuple[Any, ...]
 """The name of a variable, and the attributes or keys that lead from it through its holders."""
@@ -62,9 +62,8 @@ class LoopScope:
             self._omitted.update((name,) for name in temporaries_of(statement))
         self._omitted.add(("__builtins__",))
         self._assigned_attributes = set(_stored_names(code, "STORE_ATTR"))
-        self._of_one_job = set(_set_by_signal_handlers())
-        if (frame := self._frame.find()) is not None:
-            self._of_one_job.update(_computed_from_clocks(frame))
+        times, self._guards = _facts_of(self._frame.find())
+        self._of_one_job = {*times, *_set_by_signal_handlers()}
         self._holders: list[Path] = []
         for depth in range(1, _DEPTH + 1):
             level = (item for item in self.read().items() if len(item[0]) == depth)
@@ -123,9 +122,18 @@ class LoopScope:
 
     def is_of_one_job(self, path: Path) -> bool:
         """Return whether a variable is computed from a clock or set by a signal, which must not end the next job."""
-        if len(path) == 1:
-            return path[0] in self._of_one_job
-        return f".{path[-1]}" in self._of_one_job
+        return _name_in_source(path) in self._of_one_job
+
+    def is_guarded_by(self, path: Path, others: Collection[Path]) -> bool:
+        """Return whether any of `others` decides in the source whether the variable `path` is assigned."""
+        guards = self._guards.get(_name_in_source(path))
+        return guards is not None and any(_name_in_source(other) in guards for other in others)
+
+
+def _name_in_source(path: Path) -> str:
+    if len(path) == 1:
+        return path[0]
+    return f".{path[-1]}"
 
 
 def _members(holder: Any) -> Mapping[Any, Any]:
@@ -152,13 +160,16 @@ def _assign_member(holder: Any, key: Any, value: object) -> bool:
     return has_place
 
 
-def _computed_from_clocks(frame: FrameType) -> list[str]:
-    with SourceCache("clocks", clock_variables, list[str]) as cache:
-        return cache.get(source_of_frame(frame), frame.f_lineno) or []
+def _facts_of(frame: FrameType | None) -> SourceFacts:
+    facts = None
+    if frame is not None:
+        with SourceCache("variables", source_facts, SourceFacts) as cache:
+            facts = cache.get(source_of_frame(frame), frame.f_lineno)
+    return facts or SourceFacts([], {})
 
 
 def _set_by_signal_handlers() -> Iterator[str]:
-    """Yield names as `clock_variables` does."""
+    """Yield names as `source_facts` does."""
     for number in signal.valid_signals():
         handler: Any = signal.getsignal(number)
         handler = getattr(handler, "func", handler)  # a partial

@@ -117,8 +117,12 @@ class Changes(LateState):
             with self._tracker.guard:
                 undo(kept.get(_UNDOS, []))
             kept.pop(_UNDOS, None)  # only now, because an interrupt may end the round at any statement
-            _of_round(round).append(self)
-            scope_of(round).push(partial(_undo_after_fault, self.options))
+            known = _of_round(round)
+            if known:
+                self.options = known[0].options
+            else:
+                scope_of(round).push(partial(_undo_after_fault, self.options))
+            known.append(self)
 
     @property
     def graph(self) -> Graph:

@@ -1,8 +1,10 @@
 """The objects that a script has not passed to its loop. tests/faults/loops/test_own_variables.py has the real jobs."""
 
 import copy
+import os
 import pickle
 
+import numpy as np
 import pytest
 import torch
 from torch import nn
@@ -148,3 +150,60 @@ def test_temporaries_and_data_are_not_saved():
             predictions.append(probe(batch).detach() + torch.ones(7, 1, 1))
 
     assert saved_objects(Run(train), 3) == set()
+
+
+def test_data_comes_back_with_the_number_that_guards_its_assignment():
+    def train(round):
+        count, best, best_path, best_metrics, unguarded = 0, 0, None, {}, None
+        for step, _ in round.steps(4):
+            if count == 0:
+                fixed_batch = torch.full((3,), step), np.arange(2)
+            count += 2
+            is_best = 2 - abs(step - 2) > best
+            if is_best:
+                best, best_path, best_metrics = step, f"model {step}", {"loss": torch.tensor(0.5), "step": [step]}
+            unguarded = unguarded or "the file of this process"
+        return best_path, best_metrics, [each.tolist() for each in fixed_batch]
+
+    first = assert_every_resume_is_exact(train)
+    assert saved_objects(first, 3) == {"fixed_batch", "best_path", "best_metrics"}
+    assert "reader" not in first.saved[3]["perdure_objects.best_metrics"]
+
+
+def test_a_copy_is_stored_without_its_token_and_gets_that_of_the_next_job(monkeypatch):
+    def train(round):
+        model, best = nn.Linear(2, 2), None
+        model.header = f"Bearer {os.environ['HUB_TOKEN']}"
+        for _ in round.steps(2, model=model):
+            best = best or copy.deepcopy(model)
+        return best.header
+
+    monkeypatch.setenv("HUB_TOKEN", "the first secret value")
+    saved = Run(train).saved
+    assert b"first secret" not in pickle.dumps(saved[1]["perdure_objects.best"])
+    monkeypatch.setenv("HUB_TOKEN", "the second secret value")
+    assert Run(train, saved, 1).result == "Bearer the second secret value"
+
+
+def test_the_weights_of_a_layer_that_training_has_added_stay_those_of_the_model():
+    def train(round):
+        model, added = nn.Sequential(nn.Linear(2, 2)), None
+        for step, _ in round.steps(3, model=model):
+            if step == 1:
+                model.append(nn.Linear(2, 2))
+                added = list(model[1].parameters())
+        return added[0] is model[1].weight
+
+    assert Run(train, Run(train).saved, 2).result
+
+
+def test_a_list_that_collects_values_for_the_log_is_soon_left_out():
+    def train(round):
+        count, losses = 0, []
+        for step, _ in round.steps(9):
+            if count % 100 == 0:
+                losses = []
+            count += 2
+            losses.append(step)
+
+    assert saved_objects(Run(train), 9) == set()

@@ -1,8 +1,11 @@
 """torch's global options that training changes."""
 
+from types import SimpleNamespace
+
 import pytest
 import torch
 
+from perdure.worker_runtime.training.state.framework_changes import FrameworkChanges
 from perdure.worker_runtime.training.state.torch_options import TorchOptions
 
 from ..loop.runs import Run
@@ -62,6 +65,23 @@ def test_the_code_before_a_batch_loop_sees_the_options_of_its_epochs_start(optio
 
     first = Run(train)
     assert Run(train, first.saved, 3).result == {1: torch.float64, 2: torch.bfloat16}
+
+
+def test_an_adapter_sets_the_options_after_the_hooks_that_a_resume_repeats(options):
+    def start():
+        changes = FrameworkChanges(SimpleNamespace(world_size=1), {"model": torch.nn.Linear(1, 1)}, {})
+        with changes.repeatable(is_start=True):
+            torch.set_float32_matmul_precision("high")
+        return changes
+
+    changes = start()
+    change()
+    saved, expected = changes.state_dict(), present()
+    options.undo()
+    changes = start()
+    changes.load_state_dict(saved)
+    changes.complete()
+    assert present() == expected
 
 
 def test_a_fault_undoes_the_options_for_the_next_round_of_the_process(options):

@@ -1,10 +1,10 @@
-"""Which variables of a source are computed from a clock."""
+"""The times and the guards in a source."""
 
 import ast
 
 import pytest
 
-from perdure.worker_runtime.training.own_variables.clock_variables import clock_variables
+from perdure.worker_runtime.training.own_variables.source_facts import source_facts
 
 
 @pytest.mark.parametrize(
@@ -22,4 +22,18 @@ from perdure.worker_runtime.training.own_variables.clock_variables import clock_
     ],
 )
 def test_a_time_is_followed_through_arithmetic_only(source, names):
-    assert clock_variables(ast.parse(source), len(source.splitlines())) == names
+    assert source_facts(ast.parse(source), len(source.splitlines())).times == names
+
+
+def test_a_guard_is_found_through_a_flag_and_in_a_method():
+    source = """
+class Stopping:
+    def note(self, loss, path):
+        if loss < self.best:
+            self.path = local = path
+is_best = loss < best
+if is_best:
+    best, best_path = loss, path
+"""
+    guards = source_facts(ast.parse(source), 8).guards
+    assert guards == {".path": [".best"], "best": ["best", "is_best", "loss"], "best_path": ["best", "is_best", "loss"]}

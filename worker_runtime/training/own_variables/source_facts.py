@@ -1,12 +1,15 @@
-"""Finds the variables that a script computes from a clock, such as the time that it has spent in this job.
+"""Reads from a script's source what the values of its variables do not show. An attribute is named with a leading dot.
 
-A value does not show that it is a duration, so this reads the source. A time is followed through arithmetic, and
-through the results of the file's own functions. It is not followed into containers or arguments, because a loss that
-travels beside a duration must not be taken for one.
+A *time* is computed from a clock, like the seconds that the script has spent in this job. It is followed through
+arithmetic, and through the results of the file's own functions. It is not followed into containers or arguments,
+because a loss that travels beside a duration must not be taken for one.
+
+A *guard* decides whether a variable is assigned, as `best` does in `if loss < best: best, best_path = loss, path`.
+A resume that restores the guard must restore that variable too, because the branch may never run again.
 """
 
 import ast
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
 _CLOCK_MODULES = frozenset({"time", "datetime", "timeit"})
@@ -32,18 +35,58 @@ class _Scope(NamedTuple):
         return scope.node, name
 
 
-def clock_variables(tree: ast.Module, line: int) -> list[str]:
-    """Return the names of such variables as the code in `line` sees them, and such attributes with a leading dot."""
+class SourceFacts(NamedTuple):
+    """The times, and the guards of each variable that has any."""
+
+    times: list[str]
+    guards: dict[str, list[str]]
+
+
+def source_facts(tree: ast.Module, line: int) -> SourceFacts:
+    """Return the facts about the variables that the code in `line` sees, and about all attributes."""
     scopes = list(_scopes(tree, None))
+    own = [scope for scope in scopes if _contains(scope.node, line)][-1]
+    guards: dict[str, set[str]] = {}
+    for scope in scopes:
+        for assigned, tested in _branches(scope):
+            for name in _names_of(assigned, own):
+                guards.setdefault(name, set()).update(_names_of(tested, own))
+    return SourceFacts(_names_of(_times(tree, scopes), own), {name: sorted(guards[name]) for name in guards})
+
+
+def _names_of(keys: set[_Key], scope: _Scope) -> list[str]:
+    names = {name for owner, name in keys if scope.key_of(name) == (owner, name)}
+    return sorted(names | {f".{name}" for owner, name in keys if owner is None})
+
+
+def _branches(scope: _Scope) -> Iterator[tuple[set[_Key], set[_Key]]]:
+    """For each `if`, yield what it assigns and what it tests, also through a flag like `is_best = loss < best`."""
+    assignments = list(_assignments(scope))
+    for node in _own_nodes(scope.node):
+        if isinstance(node, ast.If):
+            tested = _accessed([node.test], ast.Load, scope)
+            tested |= _accessed([value for key, value in assignments if key in tested], ast.Load, scope)
+            yield _accessed([*node.body, *node.orelse], ast.Store, scope), tested
+
+
+def _accessed(roots: Sequence[ast.AST], access: type[ast.expr_context], scope: _Scope) -> set[_Key]:
+    keys = set[_Key]()
+    for node in (node for root in roots for node in ast.walk(root)):
+        if isinstance(node, ast.Name) and isinstance(node.ctx, access):
+            keys.add(scope.key_of(node.id))
+        elif isinstance(node, ast.Attribute) and isinstance(node.ctx, access):
+            keys.add((None, node.attr))
+    return keys
+
+
+def _times(tree: ast.Module, scopes: list[_Scope]) -> set[_Key]:
     flow = _Flow(tree)
     assignments = [(scope, *pair) for scope in scopes for pair in _assignments(scope)]
     count = -1
     while count != len(flow.timed):
         count = len(flow.timed)
         flow.timed.update([key for scope, key, value in assignments if flow.is_timed(value, scope)])
-    own = [scope for scope in scopes if _contains(scope.node, line)][-1]
-    names = {name for owner, name in flow.timed if own.key_of(name) == (owner, name)}
-    return sorted(names | {f".{name}" for owner, name in flow.timed if owner is None})
+    return flow.timed
 
 
 class _Flow:
