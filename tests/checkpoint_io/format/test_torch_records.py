@@ -48,7 +48,7 @@ def test_no_changed_byte_changes_a_tensor_unnoticed():
             continue
         try:
             loaded = torch.load(io.BytesIO(damaged))
-        except RuntimeError:
+        except (RuntimeError, UnicodeDecodeError):  # torch's message may contain bytes of the archive
             continue
         assert torch.equal(loaded, TENSOR), at
 
