@@ -132,8 +132,10 @@ from pathlib import Path
 @perdure.resilient
 def train(round):
     Path(f"round-{round.index}-element-{os.environ['SLURM_ARRAY_TASK_ID']}-of-{round.world_size}").touch()
+    step = 0
     while not Path("finish").exists():
-        round.ping()
+        step += 1
+        round.ping(step)
         time.sleep(0.05)
 
 train()

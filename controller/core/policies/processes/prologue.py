@@ -29,7 +29,6 @@ from ...state.phase import JobPhase, Timer
 from ...state.prologue import ProloguePhase
 from ...state.roster import ALIVE, SlotRecord, SlotStatus
 from ...state.script_errors import is_bug_at_start
-from ..requests.operator_settings import OPERATOR
 from . import process_replacement
 
 MARGIN = 3.0
@@ -93,7 +92,7 @@ def _begin(job: JobState) -> None:
 
 
 def _has_lost_rank(job: JobState) -> bool:
-    """Whether a rank will get no further process, so that the others may wait for it in vain."""
+    """Whether a rank will get no further process, so that the others may wait for it forever."""
     return any(not _has_succeeded(record) for record in _ranks_with(job, SlotStatus.LOST, SlotStatus.DEAD))
 
 
@@ -154,7 +153,7 @@ def _restart(job: JobState, cause: Death) -> None:
 
 def is_longer_than_allowed(job: JobState) -> bool:
     """Whether the prologue is over, and `startup_timeout` would not do for a later process."""
-    if job.phase is JobPhase.FORMING or job.sources.get("startup_timeout") == OPERATOR:
+    if job.phase is JobPhase.FORMING or "startup_timeout" in job.operator.values:
         return False
     return MARGIN * job.roster.prologue.longest_s > job.settings.startup_timeout
 
