@@ -183,6 +183,6 @@ def test_a_state_with_the_structure_of_transformer_engine_resumes_exactly(pretra
 
 def test_a_state_that_one_rank_cannot_save_is_left_to_bridge(pretrain, undisturbed):
     job = run(pretrain, options("dp", ("unsavable:1:1", "raise:0:7"), train=SHORT, checkpoint={"async_save": False}))
-    [line] = lines(job, "Bridge writes the checkpoints itself")
+    [line] = lines(job, "local save, because Bridge writes the checkpoints itself")
     assert "notes" in line
     assert (resumed_from(job), weights(job)) == ([0, 4], undisturbed(train=SHORT))
