@@ -86,6 +86,6 @@ def test_a_second_experiment_by_samples_starts_over_and_unknown_state_is_left_to
     for rate, addition, name in ((0.001, "entry", "curriculum"), (0.01, "file", "curriculum.json")):
         given = options(**blocks, optimizer={"lr": rate}) | {"new_bridge": addition}
         job = ended(pretrain(given, nproc=1, script=SCRIPT), 0)
-        [line] = lines(job, "Bridge writes the checkpoints itself")
+        [line] = lines(job, "local save, because Bridge writes the checkpoints itself")
         assert f"that perdure's writer does not know: {name}" in line
     assert resumed_from(job) == [0, 0]

@@ -122,7 +122,7 @@ def test_megatrons_own_writer_commits_before_its_callbacks(pretrain, tmp_path, m
 def test_a_version_that_saves_more_keeps_its_own_writer(pretrain):
     given = {"arguments": f"{SAVES} {ASYNC} --train-iters 5", "new_entry": "curriculum"}
     job = run(pretrain, given, nproc=1)
-    [line] = lines(job, "Megatron-LM writes the checkpoints itself")
+    [line] = lines(job, "local save, because Megatron-LM writes the checkpoints itself")
     assert "that perdure's writer does not know: curriculum" in line
     assert (steps(job), steps(job, having="manifest.json")) == ([4, 5], [])
 
