@@ -27,7 +27,7 @@ from weakref import WeakKeyDictionary
 
 from ...checkpoint_io.restore.optimizer_casts import optimizer_dtypes_kept
 from ...protocol.patching.internals import UnsupportedVersion
-from ...protocol.patching.patches import Patches, ignored
+from ...protocol.patching.patches import Patches, fields_of, ignored
 from ...worker_runtime.training.boundary import files
 from ...worker_runtime.training.boundary.checkpoint_record import Committed
 from ...worker_runtime.training.boundary.training import FrameworkRound, Main, SavedProgress, SavedValue, resilient_main
@@ -444,10 +444,10 @@ class _FitAdapter:
 
     @contextmanager
     def _noting_loaded_numbers(self) -> Generator[None]:
-        attributes = vars(self._trainer.lightning_module)
-        before = dict(attributes)
+        module = self._trainer.lightning_module
+        before = fields_of(module)
         yield
-        changed = {name: value for name, value in attributes.items() if value is not before.get(name)}
+        changed = {name: value for name, value in fields_of(module).items() if value is not before.get(name)}
         self._loaded_numbers = {name: value for name, value in changed.items() if isinstance(value, int | float)}
 
     def _continue_from(self, progress: Progress, checkpoint: dict[str, Any]) -> None:
@@ -750,7 +750,7 @@ class _FitAdapter:
         yield
         for buffer, value in buffers:
             buffer.detach().copy_(value)
-        vars(module).update(self._loaded_numbers)
+        module.__dict__.update(self._loaded_numbers)
 
     def _end_batch(self, original: Any, *args: Any) -> None:
         original(*args)

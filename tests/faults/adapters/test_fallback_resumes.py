@@ -22,6 +22,7 @@ from ...tree import ROOT
 from ..decorated_trainers import _preload as _preload
 from ..decorated_trainers import script as script
 from ..framework_scripts import SCRIPTS, library_variables  # noqa: F401
+from .test_fine_tuning_front_ends import scratch as scratch
 
 pytestmark = [pytest.mark.fault, pytest.mark.xdist_group("integrations")]
 
@@ -37,9 +38,10 @@ CONFIGURATIONS = {
 
 
 @pytest.mark.parametrize(("name", "ranks"), [("workers", 2), ("stream", 1), in_release("cycle", 3)])
-def test_lightning_continues_with_the_next_batch(script, name, ranks):
+def test_lightning_continues_with_the_next_batch(script, scratch, name, ranks):
     """Step 6 ends an epoch, and the checkpoint of step 10 is the script's."""
     run = script("lightning", ranks, **OWN, **CONFIGURATIONS[name])
+    run.env["TMPDIR"] = scratch
     faults = {"step 5": "raise 0", "step 8": f"kill {ranks - 1}", "step 11": "raise 0", "step 14": "preempt 0"}
     job = run.run_job(faults, ExitCode.TERMINATED)
     assert "fallback level" in job.output()
