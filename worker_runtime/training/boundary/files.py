@@ -128,9 +128,12 @@ def commit(partial: Path, final: Path) -> None:
         replace_files(final, partial)
         return
     # Like Lightning, let a sharded checkpoint and a single file replace each other, but no other directory.
-    if partial.is_dir() or (final / DCP_METADATA).exists():
-        discard(final)
+    replaced = partial.with_name(f"{partial.name}-replaced")  # `discard` would take the name of `partial`
+    remove(replaced)
+    if os.path.lexists(final) and (partial.is_dir() or (final / DCP_METADATA).exists()):
+        final.rename(replaced)
     partial.replace(final)
+    remove(replaced)
 
 
 def commit_on_node(partial: Path, final: Path) -> None:
