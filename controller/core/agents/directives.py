@@ -35,7 +35,7 @@ from ..state.job_state import JobState
 from ..state.phase import ENDING, JobPhase
 from ..state.roster import AgentRecord
 from ..state.round import RoundState
-from . import first_step, sizing
+from . import first_step
 
 _PHASES: dict[JobPhase, Phase] = {
     JobPhase.FORMING: Phase.HOLD,
@@ -385,5 +385,5 @@ def _has_nothing_to_finish(job: JobState) -> bool:
 
 def _is_elastic(job: JobState) -> bool:
     """Whether the user has asked for a world that may be smaller than the full one."""
-    least = sizing.given_minimum(job)
+    least = job.given_minimum
     return "min_world_size" in job.sources and least is not None and least < job.full_size

@@ -18,7 +18,6 @@ from collections.abc import Mapping
 from msgspec.structs import replace
 
 from ....protocol.config.knobs import OFF
-from ....protocol.control.script_requests import RESIZABLE
 from ....protocol.log_events.job import SmallerWorldEvent
 from ....protocol.messages.controller_agent import Hello
 from ....protocol.settings import Settings
@@ -50,7 +49,7 @@ def agent_joined(job: JobState, hello: Hello) -> None:
     job.fixed_size = ranks * max(job.expected, hello.expected, 1) // present
     if 0 < hello.min_agents < hello.expected:
         least = hello.min_agents * len(hello.slots)  # any MIN nodes must do, even the smallest
-        least = min(least, given_minimum(job) or least)
+        least = min(least, job.given_minimum or least)
         _derive(job, "min_world_size", max(_allowed(settings, least), 1))
         _derive(job, "elastic_wait", LAST_CALL_S)
 
@@ -62,30 +61,15 @@ def discount_partial_segments(job: JobState) -> None:
         job.fixed_size = min(job.fixed_size, count_usable(slots, job.settings.segment_size))
 
 
-def given_minimum(job: JobState) -> int | None:
-    """Return the `min_world_size` of the user, the script or a range of nodes, or None if the default applies."""
-    least = job.settings.min_world_size
-    return None if least == "auto" else least
-
-
 def smallest(job: JobState) -> int:
     """Return the smallest world size that the next round may have."""
-    if least := given_minimum(job):
-        return least
-    if _resizing_feature(job):
-        return 1
+    if job.given_minimum:
+        return job.given_minimum
     try:
         # The script's rules may leave some of the ranks unused, and may change from one function to the next.
-        return world_size(job.fixed_size, largest(job), 1, *job.script.size_rules(job.settings))
+        return world_size(job.least_size, largest(job), 1, *job.script.size_rules(job.settings))
     except CannotPlace:
-        return max(job.fixed_size, 1)
-
-
-def _resizing_feature(job: JobState) -> str:
-    """Name the feature with which the script has accepted other world sizes, or return an empty string."""
-    if job.script.phase.keeps_global_batch:
-        return "keep_global_batch=True"
-    return str(job.script.asked.get(RESIZABLE, ""))
+        return job.least_size
 
 
 def largest(job: JobState) -> int | None:
@@ -94,7 +78,7 @@ def largest(job: JobState) -> int | None:
     if settings.active_world_size:
         return settings.active_world_size
     if job.max_size:
-        return max(job.max_size, given_minimum(job) or 1)
+        return max(job.max_size, job.given_minimum or 1)
     return None
 
 
@@ -150,8 +134,8 @@ def note_round(job: JobState, size_before: int) -> None:
 
 
 def _describe_smaller(job: JobState, size: int, full: int) -> str:
-    permission = _resizing_feature(job)
-    if least := given_minimum(job):
+    permission = job.script.resizing_feature
+    if least := job.given_minimum:
         permission = f"min_world_size={least} ({job.sources.get('min_world_size', 'default')})"
     text = f"training on {size} of {full} ranks"
     if permission:

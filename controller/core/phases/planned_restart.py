@@ -47,7 +47,7 @@ def plan_restart(
         return "the script runs without perdure's loop or --framework, so its ranks cannot restart without losing work"
     least = sizing.smallest(job)
     if dismisses:
-        least = sizing.given_minimum(job) or 1
+        least = job.given_minimum or 1
     if refusal := why_no_round(job) or _size_refusal(job, out, least):
         return refusal
     # Record only what this request changes, so that calling it off leaves earlier exclusions in place.

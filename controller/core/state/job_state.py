@@ -373,6 +373,21 @@ class JobState(msgspec.Struct):
         return len(self.reserves)
 
     @property
+    def given_minimum(self) -> int | None:
+        """The `min_world_size` of the user, the script or a range of nodes; None if the default applies."""
+        least = self.settings.min_world_size
+        return None if least == "auto" else least
+
+    @property
+    def least_size(self) -> int:
+        """How far the job may shrink, apart from the rules on its sizes; see `agents/sizing.py`."""
+        if self.given_minimum:
+            return self.given_minimum
+        if self.script.resizing_feature:
+            return 1
+        return max(self.fixed_size, 1)
+
+    @property
     def keeps_saves(self) -> bool:
         """Whether a checkpoint directory is configured on either tier."""
         return self.settings.save is not None or self.has_local_tier

@@ -6,6 +6,7 @@ import msgspec
 
 from ....protocol.config.knobs import Value
 from ....protocol.control.script_requests import (
+    RESIZABLE,
     CommandLimits,
     FrameworkSave,
     InexactResumes,
@@ -100,6 +101,13 @@ class ScriptState(msgspec.Struct):
     """Whether hot spares stay in the latest completed function; see `SpareMode.WAITS`."""
     has_exited: bool = False
     """Whether all ranks have left that function by `sys.exit`."""
+
+    @property
+    def resizing_feature(self) -> str:
+        """The feature with which the script has accepted other world sizes; empty if there is none."""
+        if self.phase.keeps_global_batch:
+            return "keep_global_batch=True"
+        return str(self.asked.get(RESIZABLE, ""))
 
     def entry_timeout(self, settings: Settings) -> tuple[float, str]:
         """Return the seconds within which a rank must enter its round, and the name of that setting."""

@@ -12,7 +12,6 @@ Rules:
 from .....protocol.faults import WORLD_SIZE_MISMATCH, Fault
 from .....protocol.host.text import counted
 from .....protocol.log_events.job import PlannedEvent
-from ...agents import sizing
 from ...state.job_state import JobState
 from .placement import CannotPlace, world_size
 
@@ -26,7 +25,7 @@ def return_to_saved_size(job: JobState, cause: Fault) -> bool:
         return False
     saved, is_of_this_attempt = _saved_size(job)
     is_launched_size = size == job.full_size and not is_of_this_attempt
-    least = sizing.given_minimum(job) or 1
+    least = job.given_minimum or 1
     if is_launched_size or saved == size or not least <= saved <= job.full_size:
         return False
     job.script.required_size = saved

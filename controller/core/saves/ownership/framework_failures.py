@@ -12,7 +12,6 @@ from .....protocol.checkpoints import SaveId, Tier
 from .....protocol.control.script_requests import FrameworkSave
 from .....protocol.faults import Fault
 from .....protocol.log_events.checkpoints import SaveFailedEvent, SaveStalledEvent
-from ...policies.retries import unstored_attempts
 from ...state.job_state import JobState
 from ..resume import resumable
 from ..tracking import node_failures, outcomes
@@ -77,6 +76,3 @@ def with_pending_save(job: JobState, fault: Fault) -> Fault:
         return fault
     first, newline, rest = fault.message.partition("\n")
     return replace(fault, message=f"{first}; {_named(pending)} has not finished{newline}{rest}")
-
-
-judge_stop = unstored_attempts.judge_stop

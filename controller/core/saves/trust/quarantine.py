@@ -29,7 +29,6 @@ import signal
 from .....protocol.checkpoints import SaveId, Tier
 from .....protocol.faults import LINK_FLAP, ErrorOrigin, Fault, FaultKind
 from .....protocol.log_events.checkpoints import QuarantinedEvent, QuarantineLiftedEvent
-from ...agents import sizing
 from ...state import wording
 from ...state.job_state import JobState
 from ...state.resume_plan import ResumePlan
@@ -223,7 +222,7 @@ def _can_do_without(job: JobState, round: RoundState, nodes: set[str]) -> bool:
     """Whether a hot spare exists outside `nodes`, and enough ranks remain, at least as many as are lost."""
     reserves = sum(reserve.node not in nodes for reserve in job.reserves)
     lost = sum(round.ranks_on[node] for node in nodes)
-    least = max(lost, sizing.smallest(job), job.settings.world_size_multiple_of)
+    least = max(lost, job.least_size, job.settings.world_size_multiple_of)
     return reserves > 0 and round.size - lost + reserves >= least
 
 
