@@ -1,4 +1,4 @@
-"""Tells the files of a checkpoint from those that users have put into its directory, which perdure never deletes."""
+"""Separates the files of a checkpoint from those that users have put into its directory."""
 
 import re
 from collections.abc import Collection

@@ -13,5 +13,7 @@ def refuse_other_options(round: Round, step: int) -> None:
     problem = f"the training has finished there, and had another value of {', '.join(names)}"
     experiment = "for a new experiment, give the launch another --save"
     evaluation = f"to evaluate the finished model, give perdure --ckpt-step {step}"
+    if round.settings.save is not None:  # the launcher needs it even if the script sets it
+        evaluation += f" with --save {round.settings.save}"
     save = SaveId(step, 0, 0) if round.resume is None else round.resume.save
     raise StateMismatch(save, [f"{problem}: {experiment}; {evaluation}"])
