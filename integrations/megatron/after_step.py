@@ -14,9 +14,9 @@ from typing import Any
 from ...protocol.patching.patches import Patches
 from .checkpoints.framework import Framework
 from .checkpoints.round_setup import RoundCheckpoints
-from .checkpoints.standbys.local_save import LoopArguments
 from .commands import SAVE_NOW, adopt_changes
 from .progress import LoopProgress
+from .protocols import LoopArguments
 from .settings import set_options
 
 

@@ -4,8 +4,11 @@ The names are Bridge's, and `lm/options.py` gives Megatron-LM's options the same
 lacks is read with `getattr`, or after a check. An object that the adapter only passes on is `Any`.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import Any, Protocol
+
+LoopArguments = Mapping[str, Any]
+"""The arguments of Megatron's `checkpoint_and_decide_exit`, by name."""
 
 
 class CheckpointOptions(Protocol):

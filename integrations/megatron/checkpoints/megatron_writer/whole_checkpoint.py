@@ -26,13 +26,12 @@ from .....protocol.host.paths import is_same_directory
 from .....protocol.patching.patches import Patches
 from .....worker_runtime import Round
 from .....worker_runtime.training.boundary.files import is_url
-from ...protocols import CheckpointOptions
+from ...protocols import CheckpointOptions, LoopArguments
 from ...settings import set_options
 from ..collectives import from_rank_zero
 from ..directory import delete_checkpoints, steps_in, whole_root
 from ..framework import Framework
 from ..origin import ResumeCandidate, omitted_state
-from ..standbys.local_save import LoopArguments
 from ..writer_choice import has_foreign_manager
 from .guarded_saves import MegatronSaves
 from .save_files import DISPENSABLE

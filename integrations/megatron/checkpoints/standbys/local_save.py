@@ -14,6 +14,7 @@ from torch import Tensor
 from .....checkpoint_io.saving.device_sums import hash_on_devices
 from .....checkpoint_io.state.kinds import UnsavableState
 from .....protocol.patching.patches import Patches
+from ...protocols import LoopArguments
 from ...settings import set_options
 from ..fp8_state import delayed_scalings, note_fp8_state
 from ..framework import Framework
@@ -29,9 +30,6 @@ OPTIONS = {
     "dist_ckpt_optim_fully_reshardable": False,  # that format gathers the optimizer's state on one replica
 }
 """The checkpoint options during the save."""
-
-LoopArguments = Mapping[str, Any]
-"""The arguments of Megatron's `checkpoint_and_decide_exit`, by name."""
 
 
 class _StateIsBuilt(BaseException):

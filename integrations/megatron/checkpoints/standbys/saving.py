@@ -23,6 +23,7 @@ from .....worker_runtime import Round
 from .....worker_runtime.training.checkpointer import checkpointer_of
 from .....worker_runtime.training.job_requests import report_detail
 from .....worker_runtime.training.runtime_notes import cycle_of, is_given, risk_of
+from ...protocols import LoopArguments
 from ...settings import has_automatic_local_interval, warn_once
 from ..collectives import first_of_any_rank, on_any_rank
 from ..framework import Framework
@@ -30,7 +31,7 @@ from ..megatron_writer.save_record import SaveRecord
 from ..origin import ORIGIN, Origin, omitted_state
 from ..writer_choice import other_value
 from .eligibility import StandbySupport, awaits_commit, copies_whole_state, packed_layout, standby_support
-from .local_save import LoopArguments, find_unsaved, gather_weights, has_updated, run_local_save, try_local_save
+from .local_save import find_unsaved, gather_weights, has_updated, run_local_save, try_local_save
 from .packing import PACKING_INTERNALS, Packer
 
 OVERLAPPING: dict[str, tuple[object, ...]] = {
