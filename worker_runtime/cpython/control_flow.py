@@ -208,6 +208,15 @@ def _shared_names(code: CodeType) -> Iterator[str]:
             yield from (load.argval for load in dis.get_instructions(function) if load.opname == "LOAD_GLOBAL")
 
 
+def assigned_attributes(code: CodeType) -> set[str]:
+    return {store.argval for store in dis.get_instructions(code) if store.opname == "STORE_ATTR"}
+
+
+def assigned_outer_variables(code: CodeType) -> set[str]:
+    """Return the globals and the variables of closures that a function assigns."""
+    return {store.argval for store in dis.get_instructions(code) if store.opname in ("STORE_GLOBAL", "STORE_DEREF")}
+
+
 def split_assignments(code: CodeType, body: Iterable[int], start: int, edges: Edges) -> Assignments:
     """Return the variables that the instructions `body` assign. start: the first instruction of a step."""
     flow = flow_of(code)

@@ -5,13 +5,12 @@ also keep its variables in a *holder*: `self`, another plain object, or a short 
 The holders are found once, when the loop begins.
 """
 
-import dis
 import signal
 from argparse import Namespace
 from collections.abc import Collection, Iterator, Mapping
 from inspect import CO_OPTIMIZED
 from itertools import islice
-from types import CodeType, FrameType, FunctionType
+from types import FrameType, FunctionType
 from typing import Any
 
 from torch import nn
@@ -21,7 +20,7 @@ from ....checkpoint_io.state.objects.nodes import MISSING, is_a
 from ....checkpoint_io.state.objects.slots import put
 from ....protocol.host.source import source_of_frame
 from ....protocol.host.source_cache import SourceCache
-from ...cpython.control_flow import ForStatement, temporaries_of
+from ...cpython.control_flow import ForStatement, assigned_attributes, assigned_outer_variables, temporaries_of
 from ...cpython.frames import FrameId, assign, locals_of
 from ...cpython.self_test import Feature, works
 from ...rank.failure import is_user_code
@@ -61,7 +60,7 @@ class LoopScope:
         if works(Feature.FOR_STATEMENTS):
             self._omitted.update((name,) for name in temporaries_of(statement))
         self._omitted.add(("__builtins__",))
-        self._assigned_attributes = set(_stored_names(code, "STORE_ATTR"))
+        self._assigned_attributes = assigned_attributes(code)
         times, self._guards = _facts_of(self._frame.find())
         self._of_one_job = {*times, *_set_by_signal_handlers()}
         self._holders: list[Path] = []
@@ -175,9 +174,5 @@ def _set_by_signal_handlers() -> Iterator[str]:
         handler = getattr(handler, "func", handler)  # a partial
         handler = getattr(handler, "__func__", handler)
         if isinstance(handler, FunctionType) and is_user_code(handler.__code__):
-            yield from _stored_names(handler.__code__, "STORE_GLOBAL", "STORE_DEREF")
-            yield from (f".{name}" for name in _stored_names(handler.__code__, "STORE_ATTR"))
-
-
-def _stored_names(code: CodeType, *operations: str) -> Iterator[str]:
-    return (instruction.argval for instruction in dis.get_instructions(code) if instruction.opname in operations)
+            yield from assigned_outer_variables(handler.__code__)
+            yield from (f".{name}" for name in assigned_attributes(handler.__code__))

@@ -20,7 +20,7 @@ from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import suppress
 from functools import partial
 from io import IOBase
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, Protocol
 
 from torch import nn
 
@@ -34,7 +34,6 @@ from ...rank.round import Round
 from ...resume_check.lost_changes import LostChange
 from ..checkpointer import checkpointer_of
 from ..data.resizing import is_later_job, is_resized, log_once, read_entry
-from ..own_variables.entry import Moment, OwnVariables
 from ..walk.earlier_states import pin_differences, record_small_parts, restore_small_parts
 from ..walk.record import UnsavedChange
 from .changes import Changes
@@ -57,6 +56,14 @@ FORMAT = 1
 _FIX = "Keep only numbers, tensors and containers of those in what the batch loop changes"
 
 
+class OwnVariables(Protocol):
+    """The loop's own variables; see `own_variables/entry.py`."""
+
+    def moment(self) -> Any: ...
+    def return_to(self, moment: Any) -> None: ...
+    def object_entries(self) -> dict[str, object]: ...
+
+
 class Start(NamedTuple):
     """The small parts of the state before an epoch's preamble.
 
@@ -64,7 +71,7 @@ class Start(NamedTuple):
     random: the global generators.
     changes: a stored record of the state's objects.
     variables: the same for the variables that were passed to the loop, or None if there are none.
-    own: what training had changed in the loop's own variables.
+    own: a `moment` of the loop's own variables.
     options: likewise for torch's options. Checkpoints of 0.10.0 and earlier lack both.
     """
 
@@ -72,7 +79,7 @@ class Start(NamedTuple):
     random: Any
     changes: tuple[Any, ...]
     variables: tuple[Any, ...] | None
-    own: Moment | None = None
+    own: Any = None
     options: Options | None = None
 
 
