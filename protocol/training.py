@@ -123,6 +123,7 @@ class TrainingRecord(msgspec.Struct, frozen=True, omit_defaults=True):
         divergences: The resilient functions whose loss is no longer finite.
         longest_setup_s: The longest time from the start of a round to its training; 0 if all were short.
         longest_first_step_s: The longest first step of a round; 0 if none was measured.
+        begun_function: The latest resilient function that has begun to train.
         has_voted: All ranks have come to a vote through the store for an update, so they do not update in turn.
         skips: The steps that the training skips, and those whose skip was withdrawn.
         setback: The last finished step and the stated risk of an attempt that has ended early.
@@ -157,6 +158,7 @@ class TrainingRecord(msgspec.Struct, frozen=True, omit_defaults=True):
     skips: tuple[Skip, ...] = ()
     disowned: tuple[int, ...] = ()
     longest_first_step_s: float = 0.0
+    begun_function: int = 0
 
     @property
     def age(self) -> tuple[int, int]:

@@ -42,6 +42,7 @@ def on_phase(job: JobState, event: TrainingPhase) -> None:
     has_set_up = not event.has_ended or event.may_be_training
     if has_set_up and event.round == job.round.index:
         _note_setup(job)
+        _note_begun(job)
     function = job.function_of(SaveId(event.step, job.attempt_id, event.round))
     first_step = script.first_steps.setdefault(function, event.step)
     script.idle_functions.discard(function)
@@ -62,6 +63,13 @@ def _note_setup(job: JobState) -> None:
         job.touch_all()
 
 
+def _note_begun(job: JobState) -> None:
+    record = job.training.record
+    if record is not None and job.completed > record.begun_function:
+        job.training.revise(record, begun_function=job.completed)
+        job.touch_all()
+
+
 def longest_setup_s(job: JobState) -> float:
     if job.training.record is None:
         return 0.0
@@ -75,6 +83,8 @@ def other_options(job: JobState) -> tuple[str, ...]:
         return ()
     # This launch has trained, or a later function of the training may have steps left.
     if any(saved.ours or saved.function > job.completed for saved in job.saves.records.values()):
+        return ()
+    if record.begun_function > job.completed:  # it has failed before its first checkpoint, or saves none
         return ()
     return tuple(with_other_values(record.arguments, job.training.arguments))
 

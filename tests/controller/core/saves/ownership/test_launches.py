@@ -66,6 +66,15 @@ def test_only_the_last_function_that_has_checkpoints_is_refused(trained):
     assert core.order("n0").other_options == ("--fold",)
 
 
+@pytest.mark.parametrize(("has_begun", "options"), [(True, ()), (False, ("--batch",))])
+def test_a_later_function_that_trains_without_a_checkpoint_has_steps_left(has_begun, options):
+    first = launched(None, "--batch 64", 0, 20)
+    first.next_function()
+    if has_begun:
+        first.do(TrainingPhase(1, False, 0))
+    assert Element("", first.record, "--batch 8").open().order("n0").other_options == options
+
+
 @pytest.mark.parametrize("phase", [TrainingPhase(0, False, 0), TrainingPhase(0, True, -1, may_be_training=True)])
 def test_a_later_job_knows_the_longest_set_up(phase):
     first = Element("", None, "").open()
