@@ -126,7 +126,7 @@ class _WithoutPassedTensors:
         if isinstance(entry, Tensor) and self._state.shares_memory_with(entry):
             return _PASSED
         if is_a(entry, dict):
-            return _with_values(entry, {key: self._without_passed(inner) for key, inner in entry.items()})
+            return _with_values(entry, {key: self._without_passed(inner) for key, inner in entries_of(entry).items()})
         return entry
 
     def load_state_dict(self, state: Any) -> None:
@@ -138,7 +138,7 @@ def _with_passed(saved: Any, present: Any) -> Any:
         return present
     if is_a(saved, dict):
         own = entries_of(present)
-        return _with_values(saved, {key: _with_passed(inner, own.get(key)) for key, inner in saved.items()})
+        return _with_values(saved, {key: _with_passed(inner, own.get(key)) for key, inner in entries_of(saved).items()})
     return saved
 
 

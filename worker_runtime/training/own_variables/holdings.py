@@ -19,7 +19,7 @@ from ....checkpoint_io.state.comparing import memory_of
 from ....checkpoint_io.state.fsdp1 import sharded_units
 from ....checkpoint_io.state.kinds import entries_of, has_plain_attributes, has_state_dict, objects_in
 from ....checkpoint_io.state.objects.graph import Graph
-from ....checkpoint_io.state.objects.nodes import NOT_PERSISTENT, Form, class_of, is_a, is_leaf
+from ....checkpoint_io.state.objects.nodes import NOT_PERSISTENT, Form, class_of, is_a, is_leaf, own_dict
 from ....checkpoint_io.state.objects.process import Locality
 from ....checkpoint_io.state.subclasses import address_of, plain_parts
 
@@ -122,10 +122,9 @@ def is_stateful_object(value: object) -> bool:
 
 
 @cache_by_class
-def _is_stateful_class(kind: type) -> bool:
-    if issubclass(kind, nn.Module):
-        return True
-    return hasattr(kind, "state_dict") and hasattr(kind, "load_state_dict") and _is_plain_class(kind)
+def _is_stateful_class(kind: Any) -> bool:
+    has_methods = hasattr(kind, "state_dict") and hasattr(kind, "load_state_dict")
+    return (has_methods and _is_plain_class(kind)) or issubclass(kind, nn.Module)
 
 
 def is_plain_object(value: object) -> bool:
@@ -134,10 +133,10 @@ def is_plain_object(value: object) -> bool:
 
 
 @cache_by_class
-def _is_plain_class(kind: type) -> bool:
-    if issubclass(kind, (*_NOT_OWN, nn.Module, type)) or not kind.__dictoffset__:
+def _is_plain_class(kind: Any) -> bool:
+    if not kind.__dictoffset__ or not has_plain_attributes(kind) or Locality().traits(kind).is_local:
         return False
-    return has_plain_attributes(kind) and not Locality().traits(kind).is_local
+    return not issubclass(kind, (*_NOT_OWN, nn.Module, type))
 
 
 def members_of(value: Any) -> Collection[Any]:
@@ -147,7 +146,7 @@ def members_of(value: Any) -> Collection[Any]:
             return entries_of(value).values()
         return value
     if is_a(value, nn.Module) or is_plain_object(value):
-        return vars(value).values()
+        return own_dict(value).values()
     return ()
 
 

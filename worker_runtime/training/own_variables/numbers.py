@@ -17,7 +17,8 @@ from .scope import LoopScope, Path, label_of
 Stored = dict[Path, tuple[Any, ...]]
 """The fields of a `_Saved` for each variable."""
 
-_SCALARS = frozenset({int, float, *(kind for kind in np.sctypeDict.values() if issubclass(kind, np.number))})
+_OF_NUMPY = (np.dtype(code).type for code in np.typecodes["AllInteger"] + np.typecodes["Float"])
+_SCALARS = frozenset[type]({int, float, *_OF_NUMPY})
 
 
 class _Saved(NamedTuple):

@@ -333,7 +333,7 @@ def _sign_of(value: object) -> tuple[int, ...]:
     members = members_of(value)
     if len(members) > SHORT:
         return id(value), len(members)
-    return id(value), *map(id, members), *(id(type(member)) for member in members)
+    return id(value), *map(id, members), *(id(class_of(member)) for member in members)
 
 
 def _is_local_definition(value: Any) -> bool:

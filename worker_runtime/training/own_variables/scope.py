@@ -16,7 +16,7 @@ from typing import Any
 from torch import nn
 
 from ....checkpoint_io.state.kinds import entries_of, has_state_dict
-from ....checkpoint_io.state.objects.nodes import MISSING, is_a
+from ....checkpoint_io.state.objects.nodes import MISSING, is_a, own_dict
 from ....checkpoint_io.state.objects.slots import put
 from ....protocol.host.source import source_of_frame
 from ....protocol.host.source_cache import SourceCache
@@ -75,8 +75,8 @@ class LoopScope:
         if value.__class__ in (dict, list, tuple):
             return len(value) <= SHORT and any(map(has_state_dict, entries_of(value).values()))
         if is_a(value, Namespace):
-            return not self._assigned_attributes.isdisjoint(vars(value))
-        return (is_a(value, nn.Module) or is_plain_object(value)) and len(vars(value)) <= _ATTRIBUTES
+            return not self._assigned_attributes.isdisjoint(own_dict(value))
+        return (is_a(value, nn.Module) or is_plain_object(value)) and len(own_dict(value)) <= _ATTRIBUTES
 
     def read(self) -> dict[Path, Any]:
         """Return the variables. The result keeps their tensors alive, so do not keep it."""
@@ -141,9 +141,9 @@ def _members(holder: Any) -> Mapping[Any, Any]:
             return {}
         return {key: value for key, value in entries_of(holder).items() if key.__class__ in (str, int, float)}
     if is_a(holder, nn.Module):  # its state dict has the rest
-        return {name: value for name, value in vars(holder).items() if value.__class__ in (int, float)}
+        return {name: value for name, value in own_dict(holder).items() if value.__class__ in (int, float)}
     if is_plain_object(holder):
-        return vars(holder)
+        return own_dict(holder)
     return {}
 
 
