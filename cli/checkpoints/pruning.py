@@ -14,7 +14,6 @@ Rules:
 """
 
 from collections.abc import Sequence
-from pathlib import Path
 
 from ...checkpoint_io.directory.prune import prune
 from ...checkpoint_io.format.shards import is_unsure, read_uncommitted
@@ -131,6 +130,7 @@ def delete(row: Row, save: Location | None) -> list[str]:
     if shares_its_name and row.save is not None and save is not None:
         late: list[str] = []
         return prune(save, row.save, row.tier, warn=late.append) + late
-    if row.tier is Tier.DURABLE and row.kind is not FoundKind.SAVING and isinstance(row.directory, Path):
-        return delete_checkpoint(row.directory, row.step)
+    mounted = storage(row.directory).mounted_path()
+    if row.tier is Tier.DURABLE and row.kind is not FoundKind.SAVING and mounted is not None:
+        return delete_checkpoint(mounted, row.step)
     return [problem for directory in row.directories for problem in storage(directory).delete()]

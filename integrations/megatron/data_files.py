@@ -21,6 +21,7 @@ from typing import IO, Any
 
 from ...protocol.host.files import delete_tree
 from ...protocol.patching.patches import Call, Patches
+from ...worker_runtime.training.boundary.files import is_url
 
 CORE = "megatron.core.datasets"
 BRIDGE = "megatron.bridge.data"
@@ -98,7 +99,7 @@ def staged(path: str | os.PathLike[str]) -> Generator[Path]:
 
 
 def _is_local(path: object) -> bool:
-    return isinstance(path, str | PosixPath) and "://" not in str(path)
+    return isinstance(path, str | PosixPath) and not is_url(str(path))
 
 
 class _WholeSaves:
@@ -156,8 +157,8 @@ def _pack(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         return original(*call.args, **call.kwargs)
 
 
-def _has_line_index(original: Callable[..., bool], prefix: str) -> bool:
+def _has_line_index(original: Callable[..., bool], prefix: str, *args: Any, **kwargs: Any) -> bool:
     """Let Bridge build the index of a JSONL file again if its small `.info` file, a pickle, lacks its last byte."""
-    if not original(prefix):
+    if not original(prefix, *args, **kwargs):
         return False
     return not _is_local(prefix) or Path(f"{prefix}.info").read_bytes().endswith(b".")

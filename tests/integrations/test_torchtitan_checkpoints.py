@@ -13,7 +13,7 @@ def test_the_newest_complete_checkpoint_of_either_manager_is_loaded(tmp_path, ma
         (tmp_path / f"step-{step}").mkdir()
     for step in (4, 8):
         (tmp_path / f"step-{step}" / marker).touch()
-    training = SimpleNamespace(native=SimpleNamespace(choose=lambda path, step: path))
+    training = SimpleNamespace(native=SimpleNamespace(choose=lambda path, step: path, chosen=None))
     manager = SimpleNamespace(folder=str(tmp_path))
     loaded = TitanCheckpoints(training, manager, 20).load(lambda step: (manager.folder, step), -1)
     assert loaded == (str(tmp_path), 8)

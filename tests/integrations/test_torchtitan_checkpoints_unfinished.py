@@ -13,7 +13,7 @@ from perdure.integrations.torchtitan.checkpoints import NEWEST, TitanCheckpoints
 def test_an_unfinished_checkpoint_does_not_hide_the_initial_weights(tmp_path):
     """Version 0.2 loads `initial_load_path` only if the manager's folder does not exist."""
     (tmp_path / "step-10").mkdir()
-    training = SimpleNamespace(native=SimpleNamespace(choose=lambda path, step: path))
+    training = SimpleNamespace(native=SimpleNamespace(choose=lambda path, step: path, chosen=None))
     manager = SimpleNamespace(folder=str(tmp_path))
 
     def loads_initial_weights(step):

@@ -4,8 +4,8 @@ import ast
 
 from ...tree import ROOT
 
-FIXED = {"__init__", "_read_microbatch", "read_microbatch"}
-"""A constructor only stores the original, and `__next__` can have no further argument."""
+FIXED = {"__init__", "_read_microbatch", "iterate"}
+"""A constructor only stores the original, and `__iter__` and `__next__` can have no further argument."""
 
 
 def test_every_wrapper_accepts_any_arguments():

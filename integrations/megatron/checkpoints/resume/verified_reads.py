@@ -55,7 +55,9 @@ class _VerifiedReads:
         self._digests: tuple[str, PartialVerification | None] = ("", None)
         """The ID of the latest load, and its verification if perdure's writer has saved that checkpoint."""
 
-    def slice_file(self, original: Callable[..., IO[bytes]], reader: Any, file: IO[bytes], sinfo: Any) -> IO[bytes]:
+    def slice_file(
+        self, original: Callable[..., IO[bytes]], reader: Any, file: IO[bytes], sinfo: Any, *args: Any, **kwargs: Any
+    ) -> IO[bytes]:
         """Return a verified record of a shard. torch reads a large one again, as a rule from the page cache."""
 
         def read_at(nbytes: int, at: int) -> bytes:
@@ -63,7 +65,7 @@ class _VerifiedReads:
             return file.read(nbytes)
 
         if getattr(sinfo, "transform_descriptors", None):  # it is compressed
-            return original(reader, file, sinfo)
+            return original(reader, file, sinfo, *args, **kwargs)
         record = Record(sinfo.offset, sinfo.length)
         digests = self._digests_of(reader)
         if digests is not None and (problem := digests.problem_in(str(sinfo.relative_path), *record)):
@@ -72,7 +74,7 @@ class _VerifiedReads:
         if compare_crcs(content) is Crcs.DIFFER:
             self._fail(reader.path, record.described_as_corrupt(sinfo.relative_path))
         if not isinstance(content, io.BytesIO):
-            return original(reader, file, sinfo)
+            return original(reader, file, sinfo, *args, **kwargs)
         content.seek(0)
         return content
 

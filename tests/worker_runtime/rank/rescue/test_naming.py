@@ -23,7 +23,7 @@ def test_the_variables_of_an_epoch_have_their_names():
     variables = SimpleNamespace(
         values={"main": values}, unassigned=(), dispensable=(), wrappers=(), is_foreign=lambda value: False
     )
-    entry = EpochEntry(Changes({}), None)
+    entry = EpochEntry(Changes({}), None, None)
     entry.begin_epoch(0)
     entry.begin_batches(variables)
     entry.place = Place(0, ())
