@@ -37,7 +37,8 @@ from ..format.sidecar import Item, Sidecar
 from ..format.structure import has_tensors
 from ..state.flatten import Flat
 from ..state.garbage import collection_paused
-from ..state.kinds import ResizingState, late_entries
+from ..state.kinds import ResizingState, is_attribute_object, late_entries
+from ..state.secret_texts import has_placeholder, with_other_texts, with_own_secrets
 from ..state.sharded import ShardedState, Wrappers
 from ..state.values import NotData, NoValue, as_data, as_object, packed_in
 from .locate import BadShard, FoundShard, RestoreError, ShardLocations, Shards
@@ -408,6 +409,8 @@ class _Passes:
                         values[fqn] = as_object(data, arrays)
                     else:
                         untrusted.append(f"{described(fqn) or repr(fqn)} ({shard}) holds {unsafe}")
+                if is_attribute_object(values.get(fqn)) and has_placeholder(data):
+                    values[fqn] = with_other_texts(values[fqn], with_own_secrets)
             except NoValue as error:
                 reasons.append(f"{described(fqn) or repr(fqn)} ({shard}): {error}")
         if reasons:  # the bytes are intact, so the program's class has changed or is missing

@@ -10,6 +10,7 @@ attributes are saved one by one, and a restore updates them in place:
 - Any other stateful object is saved by its state dict, and must exist before the restore.
 """
 
+import os
 from collections import defaultdict, deque
 from collections.abc import Iterator, Mapping
 from copy import copy
@@ -23,6 +24,7 @@ import torch
 from torch import Tensor, nn
 from torch.utils.data import DataLoader
 
+from ...protocol.host.credentials import secret_variables
 from ..deepspeed_engines import is_engine
 from .comparing import memory_of, overlaps_itself, same_bits
 from .engines import stand_in
@@ -43,6 +45,7 @@ from .kinds import (
     nested_entries,
 )
 from .objects.process import is_resource
+from .secret_texts import with_placeholders
 from .subclasses import address_of, is_wrapper, plain_parts
 
 CLASS = "__object_v1__"
@@ -165,8 +168,10 @@ class AttributeAdapter:
         self.value = value
         self._name = name
         self._references = references
+        self._secrets: Mapping[str, str] = {}
 
     def state_dict(self) -> Any:
+        self._secrets = secret_variables(os.environ)
         return self._encoded(self.value, self._name, ())
 
     def load_state_dict(self, state: Any) -> None:
@@ -174,6 +179,8 @@ class AttributeAdapter:
         self.value = _Update(self._references).merged(self.value, state, self._name)
 
     def _encoded(self, value: Any, name: str, parents: tuple[int, ...]) -> Any:
+        if type(value) in (str, bytes):
+            return with_placeholders(value, self._secrets)
         if type(value) in SCALARS:
             return value
         if id(value) in parents:

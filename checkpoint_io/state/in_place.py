@@ -13,6 +13,7 @@ import torch
 
 from .kinds import SCALARS, attributes_of, entries_of, is_attribute_object, nested_entries
 from .objects.process import is_resource
+from .secret_texts import has_placeholder, with_own_secrets
 
 
 class CannotUpdate(ValueError):
@@ -34,6 +35,8 @@ def reused(given: Any, saved: Any, updated: dict[int, Any]) -> Any:
     updated: by `id`, the saved value that each object has received. An object is not used for a second value.
     """
     kind = cast("type[object]", type(given))
+    if has_placeholder(saved):
+        return with_own_secrets(saved, given)
     if kind is not type(saved) or kind in SCALARS or given is saved:
         return saved
     if id(given) in updated:

@@ -19,6 +19,7 @@ import enum
 import fractions
 import io
 import math
+import os
 import pathlib
 import pickle
 import pickletools
@@ -36,8 +37,10 @@ from typing import Any, NamedTuple, NoReturn, cast
 import numpy
 import torch
 
+from ...protocol.host.credentials import secret_variables
 from ...protocol.host.notes import described
-from .kinds import UnsavableState, find_definition
+from .kinds import UnsavableState, find_definition, is_attribute_object
+from .secret_texts import holds_secret, with_other_texts, with_placeholders
 
 __all__ = ["NoValue", "NotData", "as_data", "as_object", "dump", "dump_each", "foreign_in", "packed_in", "unpacked"]
 
@@ -268,7 +271,7 @@ def dump_each(values: Mapping[str, object]) -> tuple[dict[str, bytes], dict[str,
 def dump_named(name: str, value: object, arrays: list[Any] | None = None) -> Dumped:
     """Dump the state's value `name`. arrays: receives its large arrays, which are left out. Raises UnsavableState."""
     try:
-        data, foreign = dump(value) if arrays is None else _dump(value, _WithoutArrays, arrays=arrays)
+        data, foreign = _dump_without_secrets(value, arrays)
     except Exception as error:
         text = f"{name}, a {type(value).__name__}, cannot be saved: {error}; values in the state must be picklable"
         if "generator" in str(error):
@@ -278,6 +281,24 @@ def dump_named(name: str, value: object, arrays: list[Any] | None = None) -> Dum
     if name.endswith(PACKED_NAMES) and not packed_in(value):
         data = packed(data)
     return Dumped(data, foreign)
+
+
+def _dump_without_secrets(value: object, arrays: list[Any] | None) -> tuple[bytes, frozenset[str]]:
+    data, foreign = _dump_beside(value, arrays)
+    if not is_attribute_object(value):
+        return data, foreign
+    secrets = secret_variables(os.environ)
+    if not holds_secret(data, secrets):
+        return data, foreign
+    if arrays is not None:
+        arrays.clear()
+    return _dump_beside(with_other_texts(value, partial(with_placeholders, secrets=secrets)), arrays)
+
+
+def _dump_beside(value: object, arrays: list[Any] | None) -> tuple[bytes, frozenset[str]]:
+    if arrays is None:
+        return dump(value)
+    return _dump(value, _WithoutArrays, arrays=arrays)
 
 
 @lru_cache(1)  # most steps leave the record unchanged

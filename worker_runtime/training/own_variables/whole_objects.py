@@ -24,8 +24,9 @@ from ....checkpoint_io.state.flatten import flatten
 from ....checkpoint_io.state.kinds import PER_RANK, SCALARS, OptionalState
 from ....checkpoint_io.state.objects.nodes import class_of, is_a
 from ....checkpoint_io.state.objects.slots import refill, slots_of
+from ....checkpoint_io.state.secret_texts import holds_secret, with_own_secrets, with_placeholders
 from ....checkpoint_io.state.subclasses import address_of, is_autograd_leaf
-from ....protocol.host.credentials import MASK, SHORTEST, secret_variables
+from ....protocol.host.credentials import secret_variables
 from ..walk.decoding import copy_into
 from .holdings import PassedState, members_of
 from .scope import Path
@@ -182,8 +183,8 @@ class _Pickler(pickle.Pickler):
         return name
 
     def _name_of(self, obj: Any) -> tuple[Any, ...] | None:
-        if class_of(obj) is str and len(obj) >= SHORTEST:
-            return self._without_secret(obj)
+        if class_of(obj) in (str, bytes) and holds_secret(obj, self._secrets):
+            return _WITH_SECRET, with_placeholders(obj, self._secrets)
         if class_of(obj) in SCALARS:
             return None
         if id(obj) in self._names:
@@ -194,12 +195,6 @@ class _Pickler(pickle.Pickler):
             return _PASSED, node.path
         if is_a(obj, Tensor):
             return self._add_tensor(obj)
-        return None
-
-    def _without_secret(self, text: str) -> tuple[Any, ...] | None:
-        for name, secret in self._secrets.items():
-            if secret in text:
-                return _WITH_SECRET, name, *text.split(secret)  # the parts pass here too
         return None
 
     def _add_tensor(self, tensor: Tensor) -> tuple[Any, ...]:
@@ -245,7 +240,7 @@ class _Unpickler(pickle.Unpickler):
         if kind not in _DATA_NAMES:
             self._require_trust()
         if kind == _WITH_SECRET:
-            return os.environ.get(key, MASK).strip().join(rest)
+            return with_own_secrets(key)
         if kind == _TENSOR:
             if key not in self._made:
                 self._made[key] = self._tensor(key, *rest)

@@ -12,7 +12,6 @@ are saved, so constant data costs no storage, and a later job keeps the options 
 | Walk the built objects | `checkpoint_io/state/objects/` | |
 | Find the differences | `tracker` | `contents`, `following` |
 | Decide what is saved | `recording` | `encoding`, `record`, `caches`, `lazy_setup`, `severities`, `worker_copies` |
-| Keep secrets out of it | `tokens` | |
 | Apply the record | `restoring` | `decoding` |
 | The same in a framework's order | `phased_restoring` | `repeats`, `earlier_values` |
 | The same before an epoch's code runs again | `earlier_states` | |

@@ -19,10 +19,10 @@ from ....checkpoint_io.state.kinds import entries_of
 from ....checkpoint_io.state.objects.graph import Graph
 from ....checkpoint_io.state.objects.nodes import MISSING, Form, class_of, is_a
 from ....checkpoint_io.state.objects.slots import put, refill, slots_of
+from ....checkpoint_io.state.secret_texts import with_own_secrets
 from ....checkpoint_io.state.subclasses import PLAIN_TENSOR_TYPES, is_autograd_leaf
 from ....checkpoint_io.state.values import dump
 from .record import Shape, Tag, TensorForm, is_tagged
-from .tokens import decoded_secret
 
 
 class Undecodable(Exception):
@@ -101,7 +101,7 @@ class Decoder:
         if tag == Tag.DEFINITION:
             return rest[0]
         if tag == Tag.SECRET:
-            return decoded_secret(rest[0], present, is_bytes=rest[1])
+            return with_own_secrets(rest[0], present)
         if tag == Tag.DEVICE:
             return self._device(rest[0])
         if tag == Tag.LOCAL_CLASS and rest[0] in self._graph.local_classes:

@@ -37,11 +37,11 @@ from ....checkpoint_io.state.objects.nodes import (
     items_of,
 )
 from ....checkpoint_io.state.objects.process import is_importable
+from ....checkpoint_io.state.secret_texts import holds_secret, may_hold_secret, with_placeholders
 from ....checkpoint_io.state.subclasses import PLAIN_TENSOR_TYPES, address_of, is_autograd_leaf, is_wrapper
 from ....protocol.host.credentials import secret_variables
 from .contents import ITEMS, has_data
 from .record import Shape, Tag, TensorForm
-from .tokens import encoded_secret, holds_secret, may_hold_secret
 
 OPTIONAL_INTERNALS = ("_base",)
 
@@ -171,6 +171,13 @@ class Encoder:
         """Return an encoded new object with the contents of the built object `value`. Raises Unencodable."""
         return self._attempt(partial(self._added, value, is_weight=purpose.is_structure, is_built=True), purpose, value)
 
+    def keys(self, entries: Iterable[Any]) -> list[Any]:
+        """Return the keys of a dict, for its order."""
+        return [
+            with_placeholders(key, self._secrets) if type(key) is str and may_hold_secret(key) else key
+            for key in entries
+        ]
+
     def pickled(self, data: bytes | Tensor) -> Any:
         """Return the encoded container for a result of `pickled_data`."""
         self.objects.append([Shape.PICKLE, None, data])
@@ -223,7 +230,7 @@ class Encoder:
         if may_hold_secret(value) and holds_secret(value, self._secrets):
             if kind in (tuple, frozenset):
                 return self._added(value, is_weight=False)
-            return encoded_secret(value, self._secrets)
+            return [Tag.SECRET, with_placeholders(value, self._secrets)]
         if kind is int and value > _LEAST_ADDRESS and (node := self._graph.node_at(value)) is not None:
             return [Tag.ADDRESS, node.path]
         if kind is torch.device and value.index is not None:

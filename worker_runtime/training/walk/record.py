@@ -32,7 +32,7 @@ class Tag:
     DEVICE = "device"
     """The type of a device. Its index is that of the restoring process."""
     SECRET = "secret"
-    """The parts of a string, of which every second one is a variable's name, and whether the string is `bytes`."""
+    """A string with placeholders for the values of secret variables."""
     NOTHING = "nothing"
 
 

@@ -392,7 +392,9 @@ class _Recording:
                     self._record_slot(node, key, value)
             is_ours = not self._is_in_checkpoint(node) and (len(self._changes) > recorded or not difference.keys)
             if difference.is_reordered and is_ours:
-                self._changes.append(Change(node.path, Action.ORDER, None, list(entries), node.is_structure))
+                self._changes.append(
+                    Change(node.path, Action.ORDER, None, self._encoder.keys(entries), node.is_structure)
+                )
 
     def _has_new_holders(self, node: Node, entries: dict[Any, Any]) -> bool:
         return any(_is_new_holder(node.built.get(key, MISSING), value) for key, value in entries.items())

@@ -35,6 +35,7 @@ from ....checkpoint_io.state.objects.nodes import (
     is_same,
 )
 from ....checkpoint_io.state.objects.slots import put, refill, slots_of
+from ....checkpoint_io.state.secret_texts import with_own_secrets
 from ....checkpoint_io.state.subclasses import is_autograd_leaf
 from ....protocol.optional.switches import STATE_SEARCH
 from .contents import look_at_all
@@ -155,7 +156,8 @@ class Restoration:
                 self._tracker.contents[node].has_changed = True
         elif change.action == Action.ORDER:
             entries = slots_of(value)
-            refill(value, {key: entries[key] for key in change.value if key in entries} | dict(entries))
+            keys = map(with_own_secrets, change.value)
+            refill(value, {key: entries[key] for key in keys if key in entries} | dict(entries))
         elif change.action == Action.RESHAPE:
             _reshape(value, *change.value)
         elif change.action == Action.SHARE:

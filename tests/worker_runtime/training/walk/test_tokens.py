@@ -2,12 +2,15 @@
 
 import os
 import pickle
+from dataclasses import dataclass
 from types import SimpleNamespace
 
 import pytest
+import torch
 from torch import nn
 
 import perdure
+from perdure import checkpoint_io
 
 OLD = "hf_TheTokenOfTheFirstJob"
 NEW = "hf_TheTokenOfTheSecondJob"
@@ -74,3 +77,44 @@ def test_a_short_value_and_an_existing_path_are_restored(monkeypatch, tmp_path):
     model = nn.Dropout()
     entry_of(model).load_state_dict(saved)
     assert model.note == text
+
+
+def test_a_key_that_is_added_to_a_dict_of_the_set_up(monkeypatch):
+    def with_counts():
+        model = nn.Dropout()
+        model.counts = {"a": 1}
+        return model
+
+    def train(model):
+        model.counts[OLD] = 2
+        model.counts["a"] = model.counts.pop("a")
+
+    saved = saved_after(train, with_counts(), monkeypatch)
+    monkeypatch.setenv("HF_TOKEN", NEW)
+    model = with_counts()
+    entry_of(model).load_state_dict(saved)
+    assert list(model.counts.items()) == [(NEW, 2), ("a", 1)]
+
+
+@dataclass
+class Client:
+    token: str
+    headers: dict
+    scale: object
+
+
+@pytest.mark.parametrize("has_variable", [True, False])
+@pytest.mark.parametrize("scale", [1.0, torch.ones(2)], ids=["pickled whole", "with a tensor"])
+def test_a_passed_object_keeps_the_next_jobs_token_and_gets_the_rest(scale, has_variable, monkeypatch, tmp_path):
+    def options(token, calls):
+        return Client(token=token, headers={"key": f"Bearer {token}".encode(), "calls": calls}, scale=scale * calls)
+
+    monkeypatch.setenv("HF_TOKEN", OLD)
+    checkpoint_io.save({"args": options(OLD, 3)}, checkpoint_id=tmp_path)
+    assert not any(OLD.encode() in path.read_bytes() for path in tmp_path.rglob("*") if path.is_file())
+    monkeypatch.delenv("HF_TOKEN")
+    if has_variable:
+        monkeypatch.setenv("HF_TOKEN", NEW)
+    args = options(NEW, 0)
+    checkpoint_io.load(tmp_path, {"args": args}, trust=True)
+    assert repr(args) == repr(options(NEW, 3))
