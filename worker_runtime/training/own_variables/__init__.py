@@ -8,7 +8,8 @@
 | Data whose assignment a saved number guards | Whole | Assigns it | `whole_objects` |
 
 `scope` finds the variables, `source_facts` their times and guards, and `holdings` the tensors in a value.
-`objects` chooses the form of each object, and `entry` connects all of them to a loop's state.
+`grown_buffers` fits a module to its saved buffers. `objects` chooses the form of each object,
+and `entry` connects all of them to a loop's state.
 
 Other values stay as the set-up leaves them. A flag may guard the set-up of something that no checkpoint has, and a list
 or a tensor may be a cache or a buffer of inputs that each step overwrites.

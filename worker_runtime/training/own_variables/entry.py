@@ -1,10 +1,12 @@
 """The loop's own variables as entries of its state: one record, and one further entry for each saved object."""
 
 from collections.abc import Collection, Mapping
-from types import FunctionType, ModuleType
+from functools import partial
+from types import BuiltinFunctionType, FunctionType, ModuleType
 from typing import Any
 
 from ....checkpoint_io.format.names import named
+from ....checkpoint_io.state.clocks import is_timer_start
 from ....checkpoint_io.state.kinds import LateState
 from ....checkpoint_io.state.objects.graph import Graph
 from ....checkpoint_io.state.objects.nodes import MISSING, is_a, is_leaf
@@ -18,7 +20,7 @@ from ..data.resizing import is_later_job, log_once, read_entry
 from ..job_requests import report_inexact_resumes, report_warning
 from ..state.doubts import refuse_lost_change
 from ..state.variable_records import Received
-from .holdings import PassedState
+from .holdings import PassedState, bytes_in, is_data, members_of
 from .numbers import OwnNumbers, Stored
 from .objects import Listing, Look, OwnObjects, entry_name
 from .scope import LoopScope, Path, label_of
@@ -28,6 +30,8 @@ FORMAT = 1
 EARLY_SURVEYS = 3
 SURVEY_EVERY = 100
 """The boundaries of a round at which `Look.SURVEY` is due."""
+CACHE_BYTES = 64 << 20
+"""A larger cache is built again. A smaller one is saved, because it may be random, like a permutation."""
 _FIX = "Create it before the loop"
 
 Moment = tuple[Stored, list[Path]]
@@ -55,6 +59,9 @@ class OwnVariables(LateState):
         self._boundaries = 0
         self._is_ahead_of_snapshot = False
         self._reported = set[Path]()
+        self._timers = set[Path]()
+        """The holders that have had a clock's value."""
+        self._sizes: dict[Path, tuple[object, int | None]] = {}
         self._saved: tuple[Stored, Listing] | None = None
 
     @property
@@ -99,17 +106,48 @@ class OwnVariables(LateState):
         values = {path: value for path, value in values.items() if untouched.get(path, MISSING) is not value}
         for path in untouched.keys() & values.keys():
             del untouched[path]
-        self.numbers.read(values, self._is_saved_number)
+        self.numbers.read(values, partial(self._is_saved_number, values))
         has_changed = self._objects.look(values, look)
         if has_changed:  # the numbers of its holder count from now on
-            self.numbers.read(values, self._is_saved_number)
+            self.numbers.read(values, partial(self._is_saved_number, values))
         for path in self._objects.lost.keys() - self._reported:
             self._report_lost(path)
         return has_changed
 
-    def _is_saved_number(self, path: Path) -> bool:
+    def _is_saved_number(self, values: Mapping[Path, Any], path: Path) -> bool:
         """The numbers of another holder may describe contents that no resume restores, as those of a buffer do."""
-        return self._scope.is_loops_own(path) or self._objects.has_saved_member(path[:-1])
+        if self._is_key_of_unsaved_cache(path, values):
+            return False
+        holder = path[:-1]
+        if self._scope.is_loops_own(path) or self._objects.has_saved_member(holder):
+            return True
+        return self._has_only_numbers(holder, values.get(holder))
+
+    def _has_only_numbers(self, holder: Path, value: object) -> bool:
+        """Return whether a holder has nothing else that could change, like the counters of early stopping."""
+        members = members_of(value)
+        if any(map(is_timer_start, members)):  # its other numbers may be durations
+            self._timers.add(holder)
+        if holder in self._timers:
+            return False
+        return all(_is_inert(member) or self.numbers.is_number(member) for member in members)
+
+    def _is_key_of_unsaved_cache(self, key: Path, values: Mapping[Path, Any]) -> bool:
+        """Return whether `key` must start over, so that the script opens a file or loads a large shard again."""
+        cached = {path: values[path] for path in self._scope.cached_with(key, values)}
+        sizes = [self._size_of(path, value) for path, value in cached.items()]
+        if None in sizes:
+            return True
+        if any(map(self.numbers.is_number, cached.values())):  # the branch would also reset a position in the cache
+            return False
+        return sum(filter(None, sizes)) > CACHE_BYTES
+
+    def _size_of(self, path: Path, value: object) -> int | None:
+        """Return None for a value that cannot be saved. A cache is examined only once."""
+        sign = id(value), type(value)
+        if path not in self._sizes or self._sizes[path][0] != sign:
+            self._sizes[path] = sign, bytes_in(value) if is_data(value) else None
+        return self._sizes[path][1]
 
     def _report_lost(self, path: Path) -> None:
         self._reported.add(path)
@@ -190,7 +228,7 @@ class OwnVariables(LateState):
 
 
 def _is_inert(value: object) -> bool:
-    return is_leaf(value) or is_a(value, ModuleType | FunctionType | type)
+    return is_leaf(value) or is_a(value, ModuleType | FunctionType | BuiltinFunctionType | type)
 
 
 def _read_record() -> tuple[Stored, Listing]:

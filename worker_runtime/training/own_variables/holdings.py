@@ -5,6 +5,7 @@ from collections import OrderedDict, deque
 from collections.abc import Collection, Iterator, Mapping
 from functools import cached_property
 from itertools import islice
+from types import BuiltinFunctionType, FunctionType
 from typing import Any
 
 import numpy as np
@@ -20,7 +21,7 @@ from ....checkpoint_io.state.fsdp1 import sharded_units
 from ....checkpoint_io.state.kinds import entries_of, has_plain_attributes, has_state_dict, objects_in
 from ....checkpoint_io.state.objects.graph import Graph
 from ....checkpoint_io.state.objects.nodes import NOT_PERSISTENT, Form, class_of, is_a, is_leaf, own_dict
-from ....checkpoint_io.state.objects.process import Locality
+from ....checkpoint_io.state.objects.process import Locality, is_importable
 from ....checkpoint_io.state.subclasses import address_of, plain_parts
 
 OPTIONAL_INTERNALS = ("_flat_param", "_local_shard")
@@ -29,6 +30,7 @@ SHORT = 64
 """The items of a longer container are data, unless all of them are copies of weights."""
 CONTAINERS = (dict, OrderedDict, list, tuple, deque)
 _DEPTH = 3
+_DATA_DEPTH = 5
 _FIRST_TENSORS = 8
 _NOT_OWN = (Optimizer, LRScheduler, torch.GradScaler, DataLoader, Dataset, Sampler, Iterator, Tensor)
 """The loop refuses the first three if they were not passed, and follows loaders by other means."""
@@ -150,11 +152,21 @@ def members_of(value: Any) -> Collection[Any]:
     return ()
 
 
-def is_data(value: Any, depth: int = _DEPTH) -> bool:
-    """Return whether `value` consists of texts, numbers, tensors and arrays."""
-    if class_of(value) in CONTAINERS:
-        return depth > 0 and all(is_data(member, depth - 1) for member in members_of(value))
-    return is_leaf(value) or class_of(value) in (Tensor, np.ndarray)
+def is_data(value: Any, depth: int = _DATA_DEPTH) -> bool:
+    """Return whether `value` consists of texts, numbers, tensors, arrays and plain objects, as a transform does."""
+    if is_leaf(value) or class_of(value) in (Tensor, np.ndarray, set):
+        return True
+    if is_a(value, type | FunctionType | BuiltinFunctionType):
+        return is_importable(value)
+    has_members = class_of(value) in CONTAINERS or is_plain_object(value) or is_a(value, nn.Module)
+    return has_members and depth > 0 and all(is_data(member, depth - 1) for member in members_of(value))
+
+
+def bytes_in(value: Any) -> int:
+    """Estimate the size of a value for which `is_data` holds."""
+    if class_of(value) in (Tensor, np.ndarray):
+        return value.nbytes
+    return sys.getsizeof(value) + sum(map(bytes_in, members_of(value)))
 
 
 def wraps_training(value: object, state: PassedState) -> bool:

@@ -7,12 +7,14 @@ from types import FunctionType
 from typing import Any, NamedTuple
 
 from torch import nn
+from torch.jit import ScriptModule
 
 from ....checkpoint_io.state.kinds import UnsavableState
 from ....checkpoint_io.state.objects.nodes import class_of, is_a, is_leaf
 from ....checkpoint_io.state.subclasses import address_of
 from ....protocol.host.notes import described
 from .built_objects import DormantObject, check_savable, entry_for
+from .grown_buffers import BuiltBuffers, Grown
 from .holdings import (
     CONTAINERS,
     SHORT,
@@ -47,11 +49,13 @@ class Listing(NamedTuple):
     built: those with a state dict.
     whole: the others, each with whether it is the set-up's object, which a resume fills in place.
     lost: why each of the remaining ones could not be saved.
+    grown: the buffers of the first kind that have other shapes than after the set-up.
     """
 
     built: list[Path]
     whole: dict[Path, bool]
     lost: dict[Path, str]
+    grown: Mapping[Path, Grown] = {}
 
 
 def entry_name(path: Path) -> str:
@@ -88,6 +92,7 @@ class OwnObjects:
         self.entries: dict[Path, object] = {}
         self.lost: dict[Path, str] = {}
         self._watch_built(values)
+        self._buffers = {path: BuiltBuffers(values[path]) for path in self._dormant if _is_eager_module(values[path])}
 
     def _watch_built(self, values: Mapping[Path, Any]) -> None:
         """Of several variables with the same tensors, watch only one.
@@ -147,7 +152,7 @@ class OwnObjects:
         return has_changed or before != self.entries
 
     def _forget(self, path: Path) -> None:
-        for known in (self._built_ids, self._dormant, self._built, self._signs, self.entries, self.lost):
+        for known in (self._built_ids, self._dormant, self._built, self._buffers, self._signs, self.entries, self.lost):
             known.pop(path, None)
         self._aliases.discard(path)
 
@@ -250,7 +255,8 @@ class OwnObjects:
 
     def listing(self) -> Listing:
         whole = {path: path in self._built_ids for path in self.entries if path not in self._built}
-        return Listing(list(self._built), whole, dict(self.lost))
+        grown = {path: self._buffers[path].grown() for path in self._built if path in self._buffers}
+        return Listing(list(self._built), whole, dict(self.lost), grown)
 
     def is_saved_whole(self, value: object) -> bool:
         if is_leaf(value):  # other variables may have the same one
@@ -280,6 +286,8 @@ class OwnObjects:
         for path in listing.built:
             if path not in absent and not self._state.has(values[path]):
                 self._dormant.pop(path, None)
+                if path in self._buffers:
+                    self._buffers[path].grow(listing.grown.get(path, {}), self._state.device_of_type)
                 self._add_built(path, values[path])
         for path in listing.whole:
             self._dormant.pop(path, None)
@@ -326,6 +334,10 @@ class OwnObjects:
 
 def _may_hold_weights(value: object) -> bool:
     return class_of(value) in CONTAINERS or is_stateful_object(value) or is_plain_object(value)
+
+
+def _is_eager_module(value: object) -> bool:
+    return is_a(value, nn.Module) and not is_a(value, ScriptModule)
 
 
 def _sign_of(value: object) -> tuple[int, ...]:

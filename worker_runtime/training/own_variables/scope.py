@@ -61,7 +61,7 @@ class LoopScope:
             self._omitted.update((name,) for name in temporaries_of(statement))
         self._omitted.add(("__builtins__",))
         self._assigned_attributes = assigned_attributes(code)
-        times, self._guards = _facts_of(self._frame.find())
+        times, self._guards, self._caches = _facts_of(self._frame.find())
         self._of_one_job = {*times, *_set_by_signal_handlers()}
         self._holders: list[Path] = []
         for depth in range(1, _DEPTH + 1):
@@ -123,6 +123,13 @@ class LoopScope:
         """Return whether a variable is computed from a clock or set by a signal, which must not end the next job."""
         return _name_in_source(path) in self._of_one_job
 
+    def cached_with(self, key: Path, paths: Collection[Path]) -> list[Path]:
+        """Return those of `paths` that the source assigns whenever it finds that `key` is outdated."""
+        names = self._caches.get(_name_in_source(key))
+        if not names:
+            return []
+        return [path for path in paths if _name_in_source(path) in names]
+
     def is_guarded_by(self, path: Path, others: Collection[Path]) -> bool:
         """Return whether any of `others` decides in the source whether the variable `path` is assigned."""
         guards = self._guards.get(_name_in_source(path))
@@ -164,7 +171,7 @@ def _facts_of(frame: FrameType | None) -> SourceFacts:
     if frame is not None:
         with SourceCache("variables", source_facts, SourceFacts) as cache:
             facts = cache.get(source_of_frame(frame), frame.f_lineno)
-    return facts or SourceFacts([], {})
+    return facts or SourceFacts([], {}, {})
 
 
 def _set_by_signal_handlers() -> Iterator[str]:

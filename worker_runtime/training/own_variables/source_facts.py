@@ -6,6 +6,9 @@ because a loss that travels beside a duration must not be taken for one.
 
 A *guard* decides whether a variable is assigned, as `best` does in `if loss < best: best, best_path = loss, path`.
 A resume that restores the guard must restore that variable too, because the branch may never run again.
+
+A *key* is a guard that says what a cache holds, as `loaded` does in `if shard != loaded: loaded, tokens = shard, ...`.
+That branch does run again if the key starts over.
 """
 
 import ast
@@ -36,10 +39,11 @@ class _Scope(NamedTuple):
 
 
 class SourceFacts(NamedTuple):
-    """The times, and the guards of each variable that has any."""
+    """The times, the guards of each variable that has any, and the variables that are assigned with each key."""
 
     times: list[str]
     guards: dict[str, list[str]]
+    caches: dict[str, list[str]]
 
 
 def source_facts(tree: ast.Module, line: int) -> SourceFacts:
@@ -51,7 +55,13 @@ def source_facts(tree: ast.Module, line: int) -> SourceFacts:
         for assigned, tested in _branches(scope):
             for name in _names_of(assigned, own):
                 guards.setdefault(name, set()).update(_names_of(tested, own))
-    return SourceFacts(_names_of(_times(tree, scopes), own), {name: sorted(guards[name]) for name in guards})
+    caches: dict[str, list[str]] = {}
+    for scope in scopes:
+        for keys, assigned in _caches(scope):
+            for name in _names_of(keys, own):
+                caches.setdefault(name, []).extend(_names_of(assigned - keys, own))
+    times = _names_of(_times(tree, scopes), own)
+    return SourceFacts(times, {name: sorted(guards[name]) for name in guards}, caches)
 
 
 def _names_of(keys: set[_Key], scope: _Scope) -> list[str]:
@@ -67,6 +77,20 @@ def _branches(scope: _Scope) -> Iterator[tuple[set[_Key], set[_Key]]]:
             tested = _accessed([node.test], ast.Load, scope)
             tested |= _accessed([value for key, value in assignments if key in tested], ast.Load, scope)
             yield _accessed([*node.body, *node.orelse], ast.Store, scope), tested
+
+
+def _caches(scope: _Scope) -> Iterator[tuple[set[_Key], set[_Key]]]:
+    """For each `if` that assigns an operand of a `!=` in its test, yield those operands and all that it assigns."""
+    for node in _own_nodes(scope.node):
+        if not isinstance(node, ast.If):
+            continue
+        comparisons = (inner for inner in ast.walk(node.test) if isinstance(inner, ast.Compare))
+        unequal = [comparison for comparison in comparisons if isinstance(comparison.ops[0], ast.NotEq)]
+        operands = (operand for comparison in unequal for operand in (comparison.left, *comparison.comparators))
+        variables = [operand for operand in operands if isinstance(operand, ast.Name | ast.Attribute)]
+        assigned = _accessed(node.body, ast.Store, scope)
+        if keys := _accessed(variables, ast.Load, scope) & assigned:
+            yield keys, assigned
 
 
 def _accessed(roots: Sequence[ast.AST], access: type[ast.expr_context], scope: _Scope) -> set[_Key]:

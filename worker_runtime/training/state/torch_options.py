@@ -4,6 +4,7 @@ A layer may set one at its first call, and note that in an attribute. A resume r
 would not set the option again. An option that training has left alone stays as the new process has set it.
 """
 
+import sys
 import warnings
 from collections.abc import Callable, Iterator, Mapping
 from functools import cache, partial
@@ -109,9 +110,15 @@ def _read() -> Iterator[tuple[str, Any]]:
             continue
 
 
+def _flushes_denormals() -> bool:
+    """torch has no getter for this mode of the CPU, which applies to Python's floats too."""
+    return sys.float_info.min / 2 == 0
+
+
 @cache
 def _options() -> dict[str, _Option]:
     options = {"deterministic_algorithms": _Option(torch.get_deterministic_debug_mode, _set_determinism)}
+    options["flush_denormal"] = _Option(_flushes_denormals, torch.set_flush_denormal)
     for getter, setter in _FUNCTIONS.items():
         options[getter] = _Option(attrgetter(getter)(torch), attrgetter(setter)(torch))
     precisions: list[str] = []

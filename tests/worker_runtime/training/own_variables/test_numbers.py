@@ -191,3 +191,23 @@ def test_a_checkpoint_without_the_record_resumes_with_the_numbers_of_the_set_up(
     saved = Run(train).saved
     del saved[3]["perdure_own"]
     assert Run(train, saved, 3).result == 1
+
+
+def test_an_object_with_only_numbers_comes_back_unless_it_is_a_timer():
+    class Counting:
+        def __init__(self, clock=None):
+            self.calls, self.began, self.log, self.clock = 0, None, print, clock
+
+        def __call__(self):
+            self.calls += 1
+            if self.clock and self.began is None:
+                self.began = self.clock()
+
+    def train(round):
+        stopper, timer = Counting(), Counting(time.monotonic)
+        for _ in round.steps(4):
+            stopper()
+            timer()
+        return stopper.calls, timer.calls
+
+    assert Run(train, Run(train).saved, 3).result == (4, 1)

@@ -207,3 +207,54 @@ def test_a_list_that_collects_values_for_the_log_is_soon_left_out():
             losses.append(step)
 
     assert saved_objects(Run(train), 9) == set()
+
+
+class Scale:
+    def __init__(self, factor):
+        self.factor, self.function = factor, torch.mul
+
+
+def test_a_guarded_object_comes_back_with_its_guard():
+    def train(round):
+        count, transform, factors = 0, Scale(1), 0
+        for _ in round.steps(5):
+            count += 2
+            if count == 4:
+                transform = Scale(3)
+            factors += transform.factor
+        return factors
+
+    assert assert_every_resume_is_exact(train).result == 13
+
+
+@pytest.mark.parametrize("load", [np.zeros, lambda size: memoryview(bytes(size))], ids=["large", "no data"])
+def test_a_cache_that_is_not_saved_is_built_again(load, monkeypatch):
+    monkeypatch.setattr("perdure.worker_runtime.training.own_variables.entry.CACHE_BYTES", 500)
+
+    def train(round):
+        loaded, tokens, seen = -1, None, 0
+        for step, _ in round.steps(5):
+            if step // 3 != loaded:
+                loaded = step // 3
+                tokens = load(100 + loaded)
+            seen += len(tokens)
+        return seen
+
+    first = assert_every_resume_is_exact(train)
+    assert first.result == 503
+    assert saved_objects(first, 4) == set()
+
+
+def test_a_buffer_may_grow_or_appear():
+    def train(round):
+        model, optimizer, loader = build()
+        teacher = nn.Sequential(nn.Linear(1, 1))
+        teacher.register_buffer("positions", torch.zeros(1))
+        for step, batch in round.steps(4, model=model, optimizer=optimizer, loader=loader):
+            update(model, optimizer, batch)
+            if step == 2:
+                teacher.positions = torch.arange(5.0)
+                teacher[0].register_buffer("mask", torch.ones(2, dtype=torch.bool))
+        return [buffer.tolist() for buffer in teacher.buffers()]
+
+    assert_every_resume_is_exact(train)
