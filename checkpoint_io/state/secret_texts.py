@@ -78,7 +78,7 @@ def with_other_texts(value: object, change: Callable[[Text], Text]) -> object:
 
     class Pickler(pickle.Pickler):
         def persistent_id(self, obj: Any, /) -> int | None:
-            if isinstance(obj, Tensor | np.ndarray):
+            if issubclass(obj.__class__, Tensor | np.ndarray):
                 kept.append(obj)
             elif type(obj) in (str, bytes) and may_hold_secret(obj) and (changed := change(obj)) != obj:
                 kept.append(changed)

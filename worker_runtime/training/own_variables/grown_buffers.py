@@ -1,7 +1,7 @@
 """Lets a module of the set-up take saved buffers of other shapes, such as a table of positions that has grown."""
 
 from collections.abc import Callable
-from typing import Any
+from typing import Any, cast
 
 import torch
 from torch import Tensor, nn
@@ -18,7 +18,7 @@ class BuiltBuffers:
     """The shapes of a module's buffers after the set-up."""
 
     def __init__(self, module: nn.Module) -> None:
-        self._layers: dict[str, nn.Module] = dict(module.named_modules())
+        self._layers: dict[str, nn.Module] = dict(cast("Any", module).named_modules())
         self._shapes = {key: buffer.shape for key, buffer in self._buffers().items()}
 
     def _buffers(self) -> dict[tuple[str, str], Tensor]:
