@@ -33,11 +33,14 @@ class WorkAtRisk(NamedTuple):
             return None
         return self.steps * step_s
 
-    def describe(self, step_s: float | None) -> str:
+    def describe(self, step_s: float | None, *, lacks_state: bool = False) -> str:
+        """lacks_state: see `Protection`."""
         if self.source is Source.RESCUE:
             return "no finished step"
         if self.source is Source.START:
             return "all steps"
+        if self.source is Source.DURABLE and lacks_state:
+            return "all steps since the last whole checkpoint (however old)"
         if self.steps is None:
             return "all steps since the last checkpoint"
         text = f"up to {counted(self.steps, 'step')}"

@@ -49,6 +49,11 @@ class Framework(ABC):
         """Whether the training loop has validation data."""
 
     @property
+    @abstractmethod
+    def consumed_validation_samples(self) -> int:
+        """The number of samples that all evaluations of the training have read, on all replicas together."""
+
+    @property
     def restores_loader(self) -> bool:
         """Whether the framework saves and restores an external loader that has `save_state` and `restore_state`."""
         return False

@@ -59,6 +59,23 @@ class FirstBatches(msgspec.Struct, frozen=True):
     others: tuple[int, ...] = ()
 
 
+class FirstEvaluation(msgspec.Struct, frozen=True):
+    """How an external validation loader has begun. The beginning's count is that of validation samples.
+
+    batches, samples: how many batches rank 0 has taken in that evaluation, and how many samples Megatron has counted.
+    is_reset: whether two evaluations in a row have begun with the same batch. None if no round has had two.
+    """
+
+    beginning: FirstBatches
+    batches: int
+    samples: int
+    is_reset: bool | None = None
+
+    @property
+    def samples_before(self) -> int:
+        return self.beginning.samples or 0
+
+
 class Origin(msgspec.Struct):
     """How a checkpoint came about. A round's load and saves share one `Origin`.
 
@@ -81,6 +98,8 @@ class Origin(msgspec.Struct):
     first_batches: None without an external loader, and before release 0.10. Only rank 0 knows them.
     resumed_batches: the same for the latest resume at which the loader has begun with other batches, if any.
     has_router_buffers: adapters were saved with all of the routers' buffers. False before release 0.11.
+    has_fp8_scales: the same for the state of FP8's delayed scaling.
+    first_evaluation: None without an external validation loader, and before release 0.11. Only rank 0 knows it.
     """
 
     options: dict[str, Any] = {}
@@ -103,6 +122,8 @@ class Origin(msgspec.Struct):
     first_batches: FirstBatches | None = None
     resumed_batches: FirstBatches | None = None
     has_router_buffers: bool = False
+    has_fp8_scales: bool = False
+    first_evaluation: FirstEvaluation | None = None
 
     @property
     def is_packed(self) -> bool:

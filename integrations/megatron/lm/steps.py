@@ -25,6 +25,12 @@ def finished_steps() -> int:
     return max(counts)
 
 
+def consumed_validation_samples() -> int:
+    """Return that count. As with the steps, a counter that a version neglects is lower."""
+    holders = (global_variable("_GLOBAL_ARGS"), global_variable("_GLOBAL_TRAIN_STATE"))
+    return max(getattr(each, "consumed_valid_samples", 0) for each in holders)
+
+
 def last_step(train: TrainOptions) -> int | None:
     """Return the step after which the training ends. With a batch size schedule, it may be None until the model exists.
 

@@ -3,6 +3,8 @@
 loader: "generator" starts over after a resume, and "positioned" skips the consumed samples. "gpu" is like the latter,
     with all tensors on the GPU. "short" starts over, and ends after three batches.
     "manual" is the example of docs/megatron.md.
+
+With a block `validation`, the job also has a validation loader that starts over, and reports that loader's batches.
 """
 
 import itertools
@@ -19,6 +21,8 @@ import torch
 from megatron.bridge.data.base import DatasetProvider
 
 LENGTH = 16
+VALIDATION = 2000
+"""The number of the first validation sample."""
 ManualsPosition, ManualsLoader = manual.loader_example()
 usual_configuration = tiny_bridge.configuration
 usual_step = tiny_bridge.forward_step
@@ -36,10 +40,10 @@ def batch_of(numbers):
     }
 
 
-def stream(loader, consumed):
+def stream(loader, consumed, offset=0):
     """Yield microbatches of two samples, for a job with one replica."""
     for first in itertools.count(0 if loader == "generator" else consumed, 2):
-        batch = batch_of([first, first + 1])
+        batch = batch_of([offset + first, offset + first + 1])
         yield {name: each.cuda() for name, each in batch.items()} if loader == "gpu" else batch
 
 
@@ -57,8 +61,8 @@ class Provider(DatasetProvider):
             replicas = context.pg_collection.dp
             return ManualsLoader(batch_of, 2, replicas.rank(), replicas.size()), None, None
         if self.chunks:
-            return [self.stream() for _ in range(self.chunks)], None, None
-        return self.stream(), None, None
+            return [self.stream() for _ in range(self.chunks)], stream("generator", 0, VALIDATION), None
+        return self.stream(), stream("generator", 0, VALIDATION), None
 
     def stream(self):
         yield from stream(self.loader, Position.consumed)
@@ -78,11 +82,16 @@ def configuration(blocks):
         loader=loader, chunks=chunks, dataloader_type="external", num_workers=0, persistent_workers=False
     )
     config.train.micro_batch_size = 2
-    config.validation.eval_iters = 0
+    if "validation" not in blocks:
+        config.validation.eval_iters = 0
     return config
 
 
 def forward_step(state, data_iterator, model):
+    if not model.training:
+        batch = next(data_iterator)
+        tiny_bridge.report_batch(state.train_state.step, batch)
+        return usual_step(state, iter([batch]), model)
     assert hasattr(data_iterator, "iterable")
     return usual_step(state, data_iterator, model)
 

@@ -10,7 +10,7 @@ import pytest
 import torch
 
 from perdure.integrations.megatron.checkpoints.origin import BatchSplit, Origin, ResumeCandidate, decode_origin
-from perdure.integrations.megatron.checkpoints.resume import catch_up, external_loader, first_batches
+from perdure.integrations.megatron.checkpoints.resume import catch_up, external_loader, first_batches, validation_loader
 from perdure.protocol.patching.patches import Patches
 from perdure.worker_runtime.training.data.resizing import DataMismatch
 
@@ -63,7 +63,8 @@ class Megatron:
     """A stand-in for one rank's rounds. Each microbatch has two samples, and each round resumes from the last one."""
 
     def __init__(self, monkeypatch):
-        self.step = self.consumed = 0
+        self.step = self.consumed = self.consumed_validation_samples = 0
+        self.on_eval_start = self.on_eval_end = lambda: None
         self.saved = None
         self.microbatches = 1
         self.split = BatchSplit(1, 1, 2)
@@ -83,26 +84,35 @@ class Megatron:
             get_current_running_global_batch_size=lambda: 2 * self.microbatches,
         )
         monkeypatch.setitem(sys.modules, external_loader.CALCULATOR, calculator)
-        monkeypatch.setattr(external_loader, "ORIGINAL", __name__)
-        monkeypatch.setattr(external_loader, "warn_once", lambda round, text: self.warnings.append(text))
-        monkeypatch.setattr(external_loader, "from_rank_zero", lambda function: function())
+        for module in (external_loader, validation_loader):
+            monkeypatch.setattr(module, "ORIGINAL", __name__)
+            monkeypatch.setattr(module, "warn_once", lambda round, text: self.warnings.append(text))
+            monkeypatch.setattr(module, "from_rank_zero", lambda function: function())
+        monkeypatch.setattr(validation_loader, "first_of_any_rank", lambda reason: reason)
         monkeypatch.setattr(external_loader, "read_origin_of_step", lambda root, step: self.saved)
         monkeypatch.setattr(catch_up, "lowest", lambda number: number)
         for module in (external_loader, catch_up):
             monkeypatch.setattr(module, "current_check", lambda: self.check)
-        for module in (external_loader, first_batches):
+        for module in (external_loader, first_batches, validation_loader):
             monkeypatch.setattr(module, "gathered", self.gathered)
 
     def gathered(self, own):
         return [own, [first_batches.identity_of(batch(number)) for number in self.other_rank]]
 
-    def train(self, loader, steps, *, unread=(), restores=False, is_at_beginning=False, before_step=None):
-        """Run a round, and return the batches that it has trained on. unread: the loaders of more virtual stages"""
+    def train(self, loader, steps, *, unread=(), valid=None, restores=False, is_at_beginning=False, before_step=None):
+        """Run a round, and return the batches that it has trained on.
+
+        unread: the loaders of more virtual stages
+        valid: the loader of an evaluation after each step
+        """
+        validation = None if valid is None else RerunDataIterator(valid)
+        self.evaluated = []
         self.iterator = RerunDataIterator(loader)
         training = [self.iterator, *map(RerunDataIterator, unread)] if unread else self.iterator
         self.round = mock.MagicMock(rank=0, settings=SimpleNamespace(section_timeouts={"setup": 600}))
         loop = SimpleNamespace(
-            build_train_valid_test_data_iterators=lambda: (training, None, None),
+            build_train_valid_test_data_iterators=lambda: (training, validation, None),
+            evaluate_and_print_results=self.evaluate,
             update_num_microbatches=lambda consumed_samples: None,
             train_step=self.read_step,
         )
@@ -126,11 +136,25 @@ class Megatron:
                     trained += loop.train_step()
                 self.step += 1
                 self.consumed += 2 * self.microbatches
+                if validation is not None:
+                    loop.evaluate_and_print_results(f"iteration {self.step}", validation)
         self.saved = decode_origin(load.origin.to_json())
         return trained
 
     def read_step(self):
         return [next(self.iterator) for _ in range(self.microbatches)]
+
+    def evaluate(self, prefix, iterator):
+        """Read two microbatches, which are larger than the training's."""
+        self.on_eval_start()
+        self.evaluated += [int(next(iterator)["tokens"][0, 0]) for _ in range(2)]
+        self.consumed_validation_samples += 6
+        self.on_eval_end()
+
+    def validate(self, loader, evaluations):
+        """Run a round whose training loader finds its own position, and return the evaluations' batches."""
+        self.train(batches(count(1000 + self.step)), evaluations, valid=loader)
+        return self.evaluated
 
     def numbers(self, loader, steps, **options):
         return [int(each["tokens"][0, 0]) for each in self.train(loader, steps, **options)]
@@ -344,6 +368,67 @@ def test_megatrons_own_loaders_are_not_followed(megatron):
     assert megatron.saved.first_batches is None
 
 
+# ---- validation loaders -----------------------------------------------------------------------------------------
+
+
+class Resettable:
+    def __init__(self, length):
+        self.length = length
+        self.reset()
+
+    def reset(self):
+        self.batches = batches(range(self.length))
+
+    def __next__(self):
+        return next(self.batches)
+
+
+@pytest.mark.parametrize(("make", "first"), [(lambda: batches(count()), 1), (lambda: Resettable(99), 2)])
+def test_a_validation_loader_that_has_started_over_is_caught_up_at_each_resume(megatron, make, first):
+    evaluated = megatron.validate(make(), first)
+    for evaluations in (1, 0, 3, 1):
+        evaluated += megatron.validate(make(), evaluations)
+    assert evaluated == list(range(2 * (first + 5)))
+    assert megatron.lines[0] == Mentions("validation loader", STARTED_OVER, "consumed_valid_samples")
+    assert not megatron.warnings
+
+
+def test_a_validation_loader_that_finds_its_own_position_is_left_alone(megatron):
+    evaluated = []
+    for evaluations in (1, 2, 1):
+        evaluated += megatron.validate(batches(count(len(evaluated))), evaluations)
+        assert not megatron.lines
+    assert evaluated == list(range(8))
+    assert not megatron.warnings
+
+
+@pytest.mark.parametrize("first", [1, 2])
+@pytest.mark.parametrize("event", ["on_eval_start", "on_eval_end"])
+def test_a_validation_loader_that_is_reset_for_each_evaluation_is_left_alone(megatron, event, first):
+    for evaluations in (first, 2, 1):
+        loader = Resettable(2)
+        setattr(megatron, event, loader.reset)
+        assert megatron.validate(loader, evaluations) == [0, 1] * evaluations
+        assert not megatron.lines
+    assert megatron.warnings == [Mentions("cannot tell", "two evaluations")] * (first == 1)
+
+
+@pytest.mark.parametrize("left", [1, 5])
+@pytest.mark.parametrize(("rest", "words"), [(tuple, "ended"), (failing, "no such shard")])
+def test_a_validation_loader_that_ends_or_fails_on_the_way_does_not_end_the_training(megatron, left, rest, words):
+    megatron.validate(batches(count()), 4)
+    assert megatron.validate(chain(batches(range(left)), rest()), 2) == []
+    assert megatron.step == 6
+    assert megatron.warnings == [Mentions("without evaluations", words)]
+    assert megatron.validate(batches(count()), 1) == [8, 9]
+
+
+def test_a_training_loader_that_also_serves_the_evaluations_is_not_read_ahead_for_them(megatron):
+    loader = batches(count())
+    megatron.train(loader, 2, valid=loader)
+    assert megatron.saved.first_evaluation is None
+
+
 # ---- jobs -------------------------------------------------------------------------------------------------------
 
 
@@ -361,11 +446,15 @@ def run(pretrain, loader, faults=(), *, nproc=1, code=0, warms_up=False, **block
 
 
 def findings(job):
-    """Return how often the job has caught its loader up, and the results of its resumes."""
+    """Return how often the job has caught its training loader up, and the results of its resumes."""
     texts = [line["text"] for line in job.log()]
     assert not any(CANNOT_TELL in text for text in texts)
-    caught_up = {text.partition(":")[0] for text in texts if STARTED_OVER in text}
+    caught_up = {text.partition(":")[0] for text in texts if f"external loader {STARTED_OVER}" in text}
     return len(caught_up), [(line["result"], line["comparison"]) for line in job.log("resume_check")]
+
+
+def reported_batches(job):
+    return {(each["rank"], each["step"], each["tokens"]) for each in reports(job, "batch")}
 
 
 SCRIPT = "external_loader_job.py"
@@ -387,6 +476,7 @@ VIRTUAL_STAGES = TWO_STAGES | {"num_layers": 4, "virtual_pipeline_model_parallel
     ],
 )
 def test_a_generator_is_caught_up_after_a_stop_and_after_a_fault(pretrain, plain, nproc, blocks):
+    blocks = blocks | {"validation": {"eval_interval": 2, "eval_iters": 1}}
     assert findings(run(pretrain, "generator", nproc=nproc, stop=2, **blocks)) == (0, [])
     job = run(pretrain, "generator", KILL, nproc=nproc, **blocks)
     assert resumed_from(job) == [0, 2, 4]
@@ -394,7 +484,9 @@ def test_a_generator_is_caught_up_after_a_stop_and_after_a_fault(pretrain, plain
     line = next(line["text"] for line in job.log() if STARTED_OVER in line["text"])
     assert line == Mentions("4 batches", "s remain", "consumed_train_samples")
     undisturbed = loader_options("generator", **blocks | {"checkpoint": {"save": None, "load": None}})
-    assert weights(job) == weights(plain(undisturbed, nproc=nproc, script=SCRIPT))
+    reference = plain(undisturbed, nproc=nproc, script=SCRIPT)
+    assert weights(job) == weights(reference)
+    assert reported_batches(job) == reported_batches(reference) != set()
 
 
 @pytest.mark.fault
@@ -443,14 +535,14 @@ def test_a_reused_process_and_a_local_checkpoint_know_the_first_batch(pretrain):
 @pytest.mark.parametrize(("loader", "catch_ups"), [("generator", 1), in_release("positioned", 0)])
 def test_megatron_lm_with_tensor_parallelism(pretrain, loader, catch_ups):
     arguments = "--save checkpoints --load checkpoints --save-interval 4 --train-iters 8 --dataloader-type external"
-    arguments += " --eval-iters 0 --tensor-model-parallel-size 2"
+    arguments += " --eval-interval 3 --tensor-model-parallel-size 2"
     job = lm_jobs.run(
         pretrain,
         {"arguments": arguments, "loader": loader, "faults": KILL, "reports_batches": True},
         standby_interval="off",
     )
     assert findings(job) == (catch_ups, VERIFIED)
-    trained = {(each["rank"], each["step"], each["tokens"]) for each in reports(job, "batch")}
-    assert len(trained) == 2 * 8 * 2  # each repeated step has had the same two microbatches
+    # Each repeated step or evaluation has had the same two microbatches. The evaluations follow the steps 3, 6 and 8.
+    assert len(reported_batches(job)) == 2 * (8 + 3) * 2
     if catch_ups:
         assert "get_train_state().consumed_train_samples" in job.output()  # as in tiny_megatron_lm.py

@@ -51,9 +51,11 @@ ARGUMENTS = """
 
 def datasets(sizes, vp_stage=None):
     if loader := options.get("loader"):
-        from perdure.tests.integrations.megatron.external_loader_job import stream
+        from perdure.tests.integrations.megatron.external_loader_job import VALIDATION, stream
 
-        return stream(loader, global_vars.get_train_state().consumed_train_samples), None, None
+        counts = global_vars.get_train_state()
+        validation = stream(loader, counts.consumed_valid_samples, VALIDATION)
+        return stream(loader, counts.consumed_train_samples), validation, None
     data = global_vars.get_run_config().data
     return BlendedMegatronDatasetBuilder(data.dataset_type, sizes, lambda: True, data.dataset).build()
 

@@ -7,6 +7,7 @@ perdure cannot know which ranks the step function reads on. So the error of a lo
 import time
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
+from inspect import isgenerator
 from typing import Any, NamedTuple
 
 from .....checkpoint_io.random_state import Streams, digest_of, get_random, preserved_random, set_streams, streams_of
@@ -45,6 +46,7 @@ class ReadAhead:
     Attributes:
         seen: The identity of each batch that `peek` has read.
         error: The error that follows the waiting batches, if the loader has ended or failed.
+        is_generator: Whether the loader is a generator, which no read revives after an error.
     """
 
     def __init__(self, iterators: Sequence[Any]) -> None:
@@ -54,6 +56,7 @@ class ReadAhead:
         self._waiting: deque[_Waiting] = deque()
         self.seen: list[int | None] = []
         self.error: Exception | None = None
+        self.is_generator = isgenerator(self._loader)
         self._put_in(self)
 
     def __getattr__(self, name: str) -> Any:
@@ -84,6 +87,10 @@ class ReadAhead:
                 drawn = {name: after[name] for name in before if digest_of(before[name]) != digest_of(after[name])}
                 self._waiting.append(_Waiting(batch, current_check().take_loaded(), drawn))
                 self.seen.append(identity_of(batch))
+
+    def forget_draws(self) -> None:
+        """Make the waiting batches leave the random generators alone."""
+        self._waiting = deque(waiting._replace(drawn={}) for waiting in self._waiting)
 
     def drop(self) -> bool:
         """Drop the next batch. Return False if there is none."""
@@ -133,12 +140,16 @@ def catch_up(
     count: int,
     advice: str,
     clock: Callable[[], float] = time.monotonic,
+    *,
+    is_validation: bool = False,
 ) -> None:
     """Drop `count` batches of each loader. This is a collective call. Raises DataMismatch.
 
     advice: a sentence on how later resumes get faster.
+    is_validation: raise nothing. A loader that ends or fails on the way keeps its own `error`.
     """
-    batch_limit_s = min(round.settings.section_timeouts["setup"], LONGEST_BATCH_S)
+    name = "external validation loader" if is_validation else "external loader"
+    is_needed = not is_validation
     began = clock()
     logged_at: float | None = None
     remaining = list(loaders)
@@ -149,9 +160,9 @@ def catch_up(
             end = min(done + stretch, count)
             for index in range(done, end):
                 round.report_activity()
-                with round.pause(max=batch_limit_s):  # each pause restarts the hang timeouts
-                    remaining = [loader for loader in remaining if _drop(loader, index, count)]
-                if round.rank == 0 and loaders[0] not in remaining:  # every step function reads that one
+                with round.pause(max=batch_limit_s(round)):  # each pause restarts the hang timeouts
+                    remaining = [loader for loader in remaining if _drop(loader, index, count, explains=is_needed)]
+                if is_needed and round.rank == 0 and loaders[0] not in remaining:  # every step function reads that one
                     assert loaders[0].error is not None
                     raise loaders[0].error
             done = end
@@ -162,11 +173,20 @@ def catch_up(
                 logged_at = now
                 remaining_s = (now - began) * (count - done) / done
                 round.log(
-                    f"the external loader has started over, so perdure reads and drops the {count} batches that it had "
+                    f"the {name} has started over, so perdure reads and drops the {count} batches that it had "
                     f"delivered before: {done} are done, and about {remaining_s:.0f} s remain. {advice}",
                     "warning",
                 )
     current_check().take_loaded()
+
+
+def batch_limit_s(round: Round) -> float:
+    return min(round.settings.section_timeouts["setup"], LONGEST_BATCH_S)
+
+
+def outcome_of(error: Exception) -> str:
+    """Return what a loader with this error has done, as the words after "has"."""
+    return "ended" if isinstance(error, StopIteration) else f"failed with {described(error)}"
 
 
 def _is_line_due(logged_at: float | None, now: float, began: float) -> bool:
@@ -176,19 +196,20 @@ def _is_line_due(logged_at: float | None, now: float, began: float) -> bool:
     return now - logged_at >= min(max(logged_at - began, STRETCH_S), LINE_INTERVAL_S)
 
 
-def _drop(loader: ReadAhead, index: int, count: int) -> bool:
-    """Drop the batch with this index. If there is none, make that the loader's error, and return False."""
+def _drop(loader: ReadAhead, index: int, count: int, *, explains: bool) -> bool:
+    """Drop the batch with this index, or return False. explains: then make a DataMismatch the loader's error."""
     if loader.drop():
         return True
+    if not explains:
+        return False
     cause = loader.error
     assert cause is not None
-    has_ended = isinstance(cause, StopIteration)
-    outcome = "ended" if has_ended else f"failed with {described(cause)}"
+    outcome = outcome_of(cause)
     loader.error = DataMismatch(
         f"the external loader has started over, and has {outcome} after {index} of the {count} batches that the "
         "training has consumed. The training would repeat samples: check the loader's data, and start the job again. "
         "If the loader has only begun a new epoch, let it repeat its epochs without an end"
     )
-    if not has_ended:
+    if not isinstance(cause, StopIteration):
         loader.error.__cause__ = cause
     return False

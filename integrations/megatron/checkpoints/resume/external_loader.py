@@ -14,6 +14,7 @@ Megatron puts each loader into a `RerunDataIterator`. The patch is in that class
 """
 
 from collections.abc import Callable
+from functools import partial
 from importlib import import_module
 from math import ceil
 from typing import Any, NamedTuple, cast
@@ -32,9 +33,10 @@ from ..origin import FirstBatches, Origin, is_evaluation
 from .catch_up import ReadAhead, catch_up, read_ahead
 from .first_batches import BeginningRecorder, beginnings_before, can_be_recognized, find_beginning, repeats
 from .loading import CheckpointLoad
+from .validation_loader import ValidationLoaders
 
 BUILD_ITERATORS = "build_train_valid_test_data_iterators"
-"""The function that returns the training iterator first. Megatron-LM calls it for each virtual stage."""
+"""Returns the training, validation and test iterators. Megatron-LM calls it for each virtual stage."""
 BEGIN_ITERATION = "update_num_microbatches"
 """The function to which each iteration of the training loop first passes the count of consumed samples."""
 CALCULATOR = "megatron.core.num_microbatches_calculator"
@@ -51,7 +53,7 @@ def follow_external_loader(
     remedy: str,
     is_at_beginning: Callable[[object], bool] = lambda loader: False,
 ) -> None:
-    """Follow the training iterators of this round, if the loader turns out to be external.
+    """Follow the training and validation iterators of this round, if the loader turns out to be external.
 
     builder, loop: the modules with the functions `BUILD_ITERATORS`, and `BEGIN_ITERATION` and `train_step`.
     remedy: how the user makes a loader continue in this framework.
@@ -69,7 +71,7 @@ def follow_external_loader(
         if loaders is None:
             loaders = _Loaders(round, framework, load, remedy, is_at_beginning)
             loaders.connect(patches, loop)
-        loaders.add(iterators[0])
+        loaders.add(iterators[0], iterators[1])
         return iterators
 
     if hasattr(builder, BUILD_ITERATORS):
@@ -114,17 +116,20 @@ class _Loaders:
         self._read_ahead: list[ReadAhead] = []
         self._is_in_step = False
         self._recorder: BeginningRecorder | None = None
+        self._validation = ValidationLoaders(round, framework, load.origin)
         if (own := load.own_checkpoint) is not None:  # now, because a save may precede the loop
             self._keep_beginnings(*beginnings_before(self._step, own.origin))
+            self._keep_evaluation(own.origin)
 
     def connect(self, patches: Patches, loop: object) -> None:
         patches.enter_context(self._until_loop)
         patches.wrap(import_module(ORIGINAL).RerunDataIterator, "__next__", self._read_microbatch)
         patches.wrap(loop, "train_step", self._run_step)
         patches.intercept(loop, BEGIN_ITERATION, self._begin_iteration)
+        self._validation.connect(patches, loop)
 
-    def add(self, training: Any) -> None:
-        """Follow a training iterator, or a list with one for each virtual stage. A rank may have none."""
+    def add(self, training: Any, validation: Any) -> None:
+        """Follow the iterators. Each may be a list with one for each virtual stage, and a rank may have none."""
         if isinstance(training, list):
             self._sources += cast("list[object]", training)
         elif training is not None:
@@ -132,6 +137,7 @@ class _Loaders:
             loader = training.iterable
             if hasattr(loader, "restore_state") and hasattr(loader, "__dict__"):
                 self._until_loop.intercept(loader, "restore_state", self._note_restore)
+        self._validation.add(validation, self._sources)
 
     def _note_restore(self, call: Call) -> None:
         """A standby checkpoint has None as the state of a loader that had none at that time."""
@@ -140,6 +146,10 @@ class _Loaders:
     def _keep_beginnings(self, first: FirstBatches | None = None, resumed: FirstBatches | None = None) -> None:
         self._load.origin.first_batches = first
         self._load.origin.resumed_batches = resumed
+
+    def _keep_evaluation(self, saved: Origin | None) -> None:
+        if saved is not None and self._load.origin.first_evaluation is None:
+            self._load.origin.first_evaluation = saved.first_evaluation
 
     # ---- before the first step ------------------------------------------------------------------------------------
 
@@ -159,7 +169,9 @@ class _Loaders:
         self._has_begun = True
         if self._step and self._continues_data() and self._set_position(consumed):
             return
-        self._recorder = BeginningRecorder(self._load.origin, self._step, consumed)
+        first = self._load.origin.first_batches
+        keep = self._keep_beginnings if first is None else partial(self._keep_beginnings, first)
+        self._recorder = BeginningRecorder(keep, self._step, consumed)
 
     def _continues_data(self) -> bool:
         """Whether the steps before this round have read from the same loader, according to the options."""
@@ -174,6 +186,7 @@ class _Loaders:
     def _set_position(self, consumed: int) -> bool:
         """Catch the loaders up if they have started over. Return whether their position is known to be right."""
         saved = self._saved_origin() if self._round.rank == 0 else None
+        self._keep_evaluation(saved)
         evidence = from_rank_zero(lambda: self._collect_evidence(saved))
         if evidence.is_restored:
             return True

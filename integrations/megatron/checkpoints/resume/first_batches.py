@@ -6,7 +6,7 @@ The evidence must not mistake a loader that finds its own position, whose new ep
 - The other replicas must begin as before too, because their epochs may have other lengths than rank 0's.
 """
 
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import fields, is_dataclass
 from typing import Any, cast
@@ -74,11 +74,10 @@ def repeats(beginning: FirstBatches, seen: Sequence[int | None]) -> bool:
 
 
 class BeginningRecorder:
-    """Keeps the first batches of a round in rank 0's `origin`, for a loader whose position perdure has not set."""
+    """Passes the first batches of a round to `keep`, for a loader whose position perdure has not set."""
 
-    def __init__(self, origin: Origin, step: int, samples: int) -> None:
-        self._origin = origin
-        self._is_first = origin.first_batches is None
+    def __init__(self, keep: Callable[[FirstBatches], None], step: int, samples: int) -> None:
+        self._pass_on = keep
         self._beginning = FirstBatches(step, (), samples)
         self._is_complete = False
         self._firsts: dict[int, int | None] = {}
@@ -99,7 +98,7 @@ class BeginningRecorder:
         self._is_complete = identity is None or len(self._beginning.hashes) == KEPT_BATCHES
 
     def end_step(self) -> None:
-        """After the round's first step, add the first batches of the other ranks. This is a collective call."""
+        """After the first step or evaluation, add the other ranks' first batches. This is a collective call."""
         if self._has_shared:
             return
         self._has_shared = True
@@ -110,7 +109,4 @@ class BeginningRecorder:
 
     def _keep(self, **changes: tuple[int, ...]) -> None:
         self._beginning = replace(self._beginning, **changes)
-        if self._is_first:
-            self._origin.first_batches = self._beginning
-        else:
-            self._origin.resumed_batches = self._beginning
+        self._pass_on(self._beginning)

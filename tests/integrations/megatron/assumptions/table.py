@@ -204,8 +204,9 @@ ASSUMPTIONS = (
         LOOPS,
     ),
     Assumption(
-        "The builder returns an external training loader first, in a RerunDataIterator or a list of them. Bridge "
-        "restores only a single loader with restore_state, from a directory that is named after the step.",
+        "The builder returns an external training loader first and the validation loader second, each in a "
+        "RerunDataIterator or a list of them. Bridge restores only a single training loader with restore_state, from a "
+        "directory that is named after the step.",
         ("checkpoints/resume/external_loader.py", "bridge/energon.py"),
         (
             "megatron.bridge.data.loaders:build_train_valid_test_data_iterators",

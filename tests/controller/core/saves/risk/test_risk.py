@@ -202,6 +202,14 @@ def test_a_frameworks_own_checkpoints_have_its_interval():
     assert core.logged("at_risk") == [Mentions("2000 steps", "Bridge")]
 
 
+@pytest.mark.parametrize("standby_steps", [0, 700])
+def test_checkpoints_with_only_weights_do_not_limit_the_loss(standby_steps):
+    gaps = {Gap.OWN_CHECKPOINTS: "Bridge writes the checkpoints itself"}
+    core = measured(gaps, durable_steps=500, standby_steps=standby_steps, lacks_state=True)
+    assert [work.steps for work in losses(core)] == [standby_steps or None, None]
+    assert core.logged("at_risk") == [Mentions("all steps since the last whole checkpoint", "--replication 1")]
+
+
 @pytest.mark.parametrize(("standby_steps", "is_warning"), [(0, True), (3, False)])
 def test_a_frameworks_own_checkpoints_need_a_warning_only_without_standbys(standby_steps, is_warning):
     core = measured({Gap.OWN_CHECKPOINTS: "Bridge writes the checkpoints itself"}, standby_steps=standby_steps)
