@@ -48,6 +48,7 @@ from ..checkpoints.writer_choice import MANAGER, REQUIRED, TESTED, WriterChoice,
 from ..protocols import BridgeGlobals, Config, SaveQueue, TrainContext
 from ..tested_versions import BRIDGES, BRIDGES_WITH_WRITER
 from .energon import LOAD_LOADER, keep_loader_states
+from .fp8_scales import keeps_fp8_scales
 from .router_buffers import RouterBuffers
 from .state import STATE_SEAMS, BridgeState
 
@@ -175,6 +176,11 @@ class Bridge(Framework):
         return self._state.train_state.do_valid
 
     @property
+    def consumed_validation_samples(self) -> int:
+        counters: Any = self._state.train_state
+        return counters.consumed_valid_samples
+
+    @property
     def restores_loader(self) -> bool:
         config: Any = self.config
         if not _restores_loader(config):
@@ -267,7 +273,7 @@ class Bridge(Framework):
         """Make Bridge load intact and complete weights until `patches` ends, even in a round that saves nothing."""
         verify_reads(patches, None if checkpoints is None else checkpoints.load)
         if self.config.peft is not None:
-            self._router_buffers.connect(patches)
+            self._router_buffers.connect(patches, self.config)
 
     def connect(self, checkpoints: RoundCheckpoints, patches: Patches) -> None:
         """Route Bridge's functions to `checkpoints` until `patches` ends. Raises UnsupportedVersion."""
@@ -277,6 +283,8 @@ class Bridge(Framework):
             return checkpoints.load.begin()
 
         def on_train_start(context: TrainContext) -> None:
+            if self.config.peft is not None:
+                checkpoints.load.origin.has_fp8_scales = keeps_fp8_scales(self.config.model)
             checkpoints.finish_load()
             checkpoints.begin_training(context)
 

@@ -1,4 +1,4 @@
-"""Keeps the routers' buffers in Bridge's checkpoints of adapters.
+"""Keeps the routers' buffers, and with them FP8's scales (`fp8_scales.py`), in Bridge's checkpoints of adapters.
 
 Megatron balances the experts by updating these buffers after each backward pass, even in a frozen router. Bridge's
 filter for PEFT drops `expert_bias` up to version 0.6, and the buffers of quantile balancing also in later versions.
@@ -10,13 +10,16 @@ Where Megatron reads a checkpoint, its metadata shows what it has. Where perdure
 """
 
 from collections.abc import Callable, Generator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
+from functools import partial
 from importlib import import_module
 from typing import Any
 
 from ....protocol.patching.patches import Call, Patches
-from ..checkpoints.origin import ResumeCandidate
+from ..checkpoints.origin import Origin, ResumeCandidate
 from ..checkpoints.perdure_writer.version_checks import CHECKPOINTING, chunk_names
+from ..protocols import Config
+from .fp8_scales import EXTRA_STATE, add_fp8_scales, keeps_fp8_scales
 
 FILTER = "apply_peft_adapter_filter_to_state_dict"
 DIST_CHECKPOINTING = "megatron.core.dist_checkpointing"
@@ -39,26 +42,33 @@ class RouterBuffers:
     """The routers' buffers in one round with PEFT."""
 
     def __init__(self) -> None:
-        self._are_wanted = True
+        self._restored: Origin | None = None
+        """The origin of the checkpoint that perdure is restoring, if any."""
         self._added: list[tuple[str, str, Any]] = []
         """What was added to the latest result of the filter."""
 
-    def connect(self, patches: Patches) -> None:
-        patches.wrap(import_module(CHECKPOINTING), FILTER, self._filter)
+    def connect(self, patches: Patches, config: Config) -> None:
+        patches.wrap(import_module(CHECKPOINTING), FILTER, partial(self._filter, config))
         patches.intercept(import_module(DIST_CHECKPOINTING), "load", self._drop_absent)
 
     @contextmanager
     def resuming_from(self, chosen: ResumeCandidate) -> Generator[None]:
-        is_read_by_megatron = bool(chosen.root)
-        self._are_wanted = is_read_by_megatron or (chosen.origin is not None and chosen.origin.has_router_buffers)
+        if not chosen.root:
+            self._restored = chosen.origin or Origin()
         try:
             yield
         finally:
-            self._are_wanted = True
+            self._restored = None
 
-    def _filter(self, original: Callable[..., Any], state_dict: dict[str, Any], *args: Any, **kwargs: Any) -> Any:
+    def _filter(
+        self, config: Config, original: Callable[..., Any], state_dict: dict[str, Any], *args: Any, **kwargs: Any
+    ) -> Any:
         kept = original(state_dict, *args, **kwargs)
-        self._added = add_router_buffers(state_dict, kept) if self._are_wanted else []
+        self._added = []
+        if self._restored is None or self._restored.has_router_buffers:
+            self._added += add_router_buffers(state_dict, kept)
+        if keeps_fp8_scales(config.model) and (self._restored is None or self._restored.has_fp8_scales):
+            self._added += add_fp8_scales(state_dict, kept)
         return kept
 
     def _drop_absent(self, call: Call) -> None:
@@ -66,7 +76,13 @@ class RouterBuffers:
         asked = [(chunk, name) for chunk, name, entry in self._added if state.get(chunk, {}).get(name) is entry]
         if not asked:
             return
-        saved = import_module(DIST_CHECKPOINTING).load_tensors_metadata(call.get(1, "checkpoint_dir"))
+        core = import_module(DIST_CHECKPOINTING)
+        directory = call.get(1, "checkpoint_dir")
+        saved = set(core.load_tensors_metadata(directory))
+        if any(EXTRA_STATE in name for _, name in asked):
+            with suppress(ValueError):  # Megatron cannot parse all keys of perdure's writer, which saves no scales
+                saved.update(core.serialization.load_sharded_metadata(directory))
         for chunk, name in asked:
-            if state[chunk][name].key not in saved:
+            entry = state[chunk][name]
+            if getattr(entry, "unique_key", entry.key) not in saved:
                 del state[chunk][name]

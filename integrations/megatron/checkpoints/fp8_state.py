@@ -77,10 +77,20 @@ def _host_copies(tensors: list[torch.Tensor]) -> Iterator[Any]:
             yield part.view(tensor.shape).numpy()
 
 
+def has_delayed_scaling(options: Any) -> bool:
+    return bool(getattr(options, "fp8", None)) and getattr(options, "fp8_recipe", "delayed") == "delayed"
+
+
+def has_unloadable_experts(options: Any) -> bool:
+    """A layer with FP8 weights loads its state before Megatron's hook has merged the states of its experts."""
+    has_grouped_weights = all(getattr(options, name, None) for name in ("fp8_param", "moe_grouped_gemm"))
+    experts: int = getattr(options, "num_moe_experts", None) or 0
+    return has_grouped_weights and experts > options.expert_model_parallel_size
+
+
 def _has_fp8_state(model: list[Any], options: Any) -> bool:
     """The options count too, because a load that drops the state leaves no trace of it in the layers."""
-    is_delayed = getattr(options, "fp8", None) and getattr(options, "fp8_recipe", "delayed") == "delayed"
-    return bool(is_delayed) or any(delayed_scalings(model))
+    return has_delayed_scaling(options) or any(delayed_scalings(model))
 
 
 @RESUME_CHECK.local()

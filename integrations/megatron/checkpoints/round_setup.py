@@ -33,6 +33,7 @@ from ..protocols import CheckpointOptions, TrainContext
 from ..settings import has_automatic_local_interval, warn_of_failing_resumes, warn_once
 from ..training_fields import jobs_path
 from .fp8_pickles import ALLOW_PICKLES, is_refused_by_user
+from .fp8_state import has_delayed_scaling, has_unloadable_experts
 from .framework import Framework
 from .megatron_writer.guarded_saves import MegatronSaves
 from .megatron_writer.whole_checkpoint import WholeCheckpoint, can_keep_whole
@@ -268,16 +269,13 @@ class CallCheckpoints:
 
 def warn_of_unloadable_state(round: Round, model: Any) -> None:
     """Warn of the setups in which Megatron saves the state of delayed scaling, but cannot load it."""
-    if not getattr(model, "fp8", None) or model.fp8_recipe != "delayed":
+    if not has_delayed_scaling(model):
         return
     problem = "fp8_recipe = delayed: no resume is possible, so a fault ends the job or starts it over, because"
     if is_refused_by_user():
         fix = f"unset {ALLOW_PICKLES}, or use another recipe"
         warn_of_failing_resumes(round, f"{problem} Transformer Engine refuses to load its state; {fix}")
-    # A layer with FP8 weights loads its state before Megatron's hook has merged the states of its experts.
-    has_grouped_weights = all(getattr(model, name, None) for name in ("fp8_param", "moe_grouped_gemm"))
-    experts: int = getattr(model, "num_moe_experts", None) or 0
-    if has_grouped_weights and experts > model.expert_model_parallel_size:
+    if has_unloadable_experts(model):
         fix = "turn off fp8_param_gather, or use another recipe"
         warn_of_failing_resumes(round, f"{problem} Megatron cannot load the state of grouped experts; {fix}")
 

@@ -51,7 +51,7 @@ from .state import (
     read_true_counts,
     saved_configuration,
 )
-from .steps import correct_train_state, finished_steps, last_step
+from .steps import consumed_validation_samples, correct_train_state, finished_steps, last_step
 
 LOOP = f"{TRAINING}.training"
 ASYNC_SAVES = f"{TRAINING}.async_utils"
@@ -188,6 +188,10 @@ class MegatronLM(Framework):
     @property
     def evaluates(self) -> bool:
         return bool(global_variable("_GLOBAL_TRAIN_STATE").do_valid)
+
+    @property
+    def consumed_validation_samples(self) -> int:
+        return consumed_validation_samples()
 
     def option(self, name: str, value: object = None) -> str:
         flag = name.replace("_", "-")

@@ -17,6 +17,7 @@ release = pytest.mark.release
 KILL = ("barrier:6", "kill_in_forward:0:6")
 EXCEPTION = ("barrier:10", "raise_in_forward:1:10")
 SEVEN_STEPS = {"train_iters": 7}
+LOCAL_EXPERTS = EXPERTS | {"expert_model_parallel_size": 1}
 
 
 def case(name, recipe, *, marks=release, **options):
@@ -83,6 +84,32 @@ def test_perdures_writer_loses_no_step_at_an_exception(pretrain, plain, plain_st
     assert states(continued) == {(rank, 12): states(job)[rank, 12] for rank in range(2)}
 
 
+@pytest.mark.parametrize(
+    ("recipe", "options"),
+    [
+        case("dense", "delayed", marks=()),
+        case("experts", "delayed", model=LOCAL_EXPERTS, mixed_precision={"fp8_param_gather": False}),
+    ],
+)
+def test_lora_continues_a_checkpoint_of_plain_bridge_and_then_keeps_the_scales(pretrain, plain, recipe, options):
+    def lora(faults=(), stop=None, **checkpoint):
+        checkpoint["pretrained_checkpoint"] = str(base.home / "checkpoints")
+        train = {"train_iters": 9, "exit_interval": stop}
+        return fp8_options(recipe, faults, train=train, checkpoint=checkpoint, **options) | {"lora": True}
+
+    machine = {"nproc": 1, "script": SCRIPT}
+    base_options = {"model": options.get("model", {}), "train": {"train_iters": 3}}
+    base = plain(fp8_options("bf16", **base_options), home="base", **machine)
+    older = plain(lora(stop=2), home="home", **machine)
+    expected = states(plain(lora(load=str(older.home / "checkpoints"), save=None), **machine))
+
+    run(pretrain, lora(KILL, stop=7), nproc=1, standby_interval=2)
+    job = run(pretrain, lora(), nproc=1)
+    assert resumed_from(job) == [0, 2, 4, 7]
+    assert {key: states(job)[key] for key in expected} == expected
+    assert expected[0, 9][0]["scales"] != expected[0, 3][0]["scales"]
+
+
 def test_delayed_scaling_never_gets_perdures_writer(pretrain, plain_states):
     given = fp8_options("delayed", KILL, train=SEVEN_STEPS)
     job = run(pretrain, given, nproc=1, standby_interval=2, megatron_untested=True)
@@ -110,7 +137,7 @@ def test_a_resume_that_drops_the_fp8_state_differs(pretrain, plain_states):
     ("model", "allows_pickle", "remedy", "error"),
     [
         pytest.param({}, "0", f"unset {ALLOW_PICKLE}", ALLOW_PICKLE, id="pickle"),
-        pytest.param(EXPERTS | {"expert_model_parallel_size": 1}, "1", "fp8_param_gather", "must match", id="experts"),
+        pytest.param(LOCAL_EXPERTS, "1", "fp8_param_gather", "must match", id="experts"),
     ],
 )
 def test_a_job_warns_if_bridge_cannot_load_its_checkpoints(pretrain, plain, model, allows_pickle, remedy, error):

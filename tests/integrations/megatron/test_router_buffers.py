@@ -18,6 +18,8 @@ BIASED = {"moe_router_score_function": "sigmoid", "moe_router_enable_expert_bias
 QUANTILES = {"moe_router_load_balancing_type": "quantile_balancing", "moe_aux_loss_coeff": 0.0}
 ADAPTER = "linear.adapter.weight"
 BUFFERS = ["router.expert_bias", "router.qb_beta", "router.qb_bin_bounds"]
+EXTRA_STATES = ["linear._extra_state", "linear.adapter._extra_state", "experts._extra_state1"]
+SCALES = ["linear.to_wrap._extra_state", "experts._extra_state1"]
 
 
 @pytest.fixture
@@ -28,7 +30,7 @@ def bridge(monkeypatch):
         return {chunk: {ADAPTER: entries[ADAPTER]} for chunk, entries in state_dict.items()}
 
     def filtered():
-        entries = {name: SimpleNamespace(key=name) for name in (ADAPTER, "router.weight", *BUFFERS)}
+        entries = {name: SimpleNamespace(key=name) for name in (ADAPTER, "router.weight", *BUFFERS, *EXTRA_STATES)}
         return getattr(checkpointing, FILTER)({"model0": entries, "model1": dict(entries)}, None)
 
     checkpointing = SimpleNamespace(**{FILTER: only_adapters})
@@ -36,9 +38,10 @@ def bridge(monkeypatch):
     monkeypatch.setitem(sys.modules, CHECKPOINTING, checkpointing)
     monkeypatch.setitem(sys.modules, DIST_CHECKPOINTING, core)
     buffers = RouterBuffers()
+    config = SimpleNamespace(model=None)
     with Patches() as patches:
-        buffers.connect(patches)
-        yield SimpleNamespace(buffers=buffers, filtered=filtered, core=core)
+        buffers.connect(patches, config)
+        yield SimpleNamespace(buffers=buffers, filtered=filtered, core=core, config=config)
 
 
 @pytest.mark.parametrize("saved", [[], BUFFERS[:1], BUFFERS])
@@ -57,6 +60,21 @@ def test_perdure_restores_the_buffers_that_the_origin_promises(bridge, origin, a
     with bridge.buffers.resuming_from(ResumeCandidate(4, origin)):
         assert list(bridge.filtered()["model0"]) == [ADAPTER, *asked]
     assert list(bridge.filtered()["model0"]) == [ADAPTER, *BUFFERS], "the next save has them"
+
+
+@pytest.mark.parametrize(
+    ("model", "is_saved", "asked"),
+    [
+        ({}, True, SCALES),
+        ({}, False, []),
+        ({"fp8_recipe": "mxfp8"}, True, []),
+        ({"fp8_param": True, "moe_grouped_gemm": True, "num_moe_experts": 4}, True, []),
+    ],
+)
+def test_perdure_restores_the_scales_that_are_saved_and_can_be_loaded(bridge, model, is_saved, asked):
+    bridge.config.model = SimpleNamespace(fp8="hybrid", expert_model_parallel_size=1, **model)
+    with bridge.buffers.resuming_from(ResumeCandidate(4, Origin(has_fp8_scales=is_saved))):
+        assert list(bridge.filtered()["model0"]) == [ADAPTER, *asked]
 
 
 @pytest.mark.fault

@@ -181,3 +181,9 @@ def test_the_tier_leaves_room_for_megatrons_copy_until_that_is_made(monkeypatch,
     record.commit(save)
     kept.protect_step(3, {}, is_last=False)
     assert awaited == [copies, False, False]
+
+
+def test_the_risk_promises_no_resume_from_only_weights_at_a_url(monkeypatch):
+    blocks = {"checkpoint": {"save": "msc://bucket/save", "save_optim": False}}
+    assert "no round can resume" in take_over(monkeypatch, blocks, save=None)[2]
+    assert standbys.risk_of(None).note_own_checkpoints.call_args.kwargs["lacks_state"]

@@ -44,7 +44,9 @@ def test_a_job_goes_through_a_kill_and_a_stop_and_is_not_repeated(pretrain, undi
     assert stored(job) == ([8], ["iter_0000008"]), "the stop's step is also a periodic one"
     assert logged(job, "stopped") == ["step 8 is committed: a later attempt resumes from it"]
     assert not lines(job, "ends the job")
-    assert logged(job, "at_risk")[0] == Mentions("only stops and faults save the whole state")
+    assert logged(job, "at_risk")[0] == Mentions(
+        "since the last whole checkpoint", "only stops and faults save the whole state"
+    )
 
     job = run(pretrain, given, old=old)
     assert weights(job) == undisturbed(layout, train=SHORT, old=old)

@@ -52,6 +52,7 @@ class Risk(NamedTuple):
 
     awaits_replication: `node` will fall once a local checkpoint has been replicated.
     caveat: Why a fault that all processes survive may lose finished steps too.
+    lacks_state: See `Protection`.
     """
 
     promise: Promise
@@ -60,6 +61,7 @@ class Risk(NamedTuple):
     is_warning: bool
     awaits_replication: bool = False
     caveat: str | None = None
+    lacks_state: bool = False
 
     @property
     def process(self) -> WorkAtRisk:
@@ -70,8 +72,9 @@ class Risk(NamedTuple):
         return self.promise.node[0]
 
     def describe(self, step_s: float | None) -> str:
-        process = self.process.describe(step_s)
-        text = f"a failed process or GPU loses {process}, and a lost node {self.node.describe(step_s)}"
+        process = self.process.describe(step_s, lacks_state=self.lacks_state)
+        node = self.node.describe(step_s, lacks_state=self.lacks_state)
+        text = f"a failed process or GPU loses {process}, and a lost node {node}"
         if self.process == self.node and not self.awaits_replication:
             text = f"a failed process, GPU or node loses {process}"
         if self.awaits_replication:
@@ -219,7 +222,8 @@ def assess(job: JobState) -> Risk | None:
     if awaits_replication:
         promise = promise._replace(node=_best_first([work for work in off_node if work.source is not Source.LOCAL]))
     caveat = _caveat(protection, promise)
-    return Risk(promise, _cause(job, facts, protection), advice, is_warning, awaits_replication, caveat)
+    cause = _cause(job, facts, protection)
+    return Risk(promise, cause, advice, is_warning, awaits_replication, caveat, protection.lacks_state)
 
 
 def why_no_copy(job: JobState, rank: int, *, has_any_replicas: bool) -> str | None:
@@ -344,7 +348,7 @@ def _advice(
     if job.speeds.failing:
         return f"the {min(tier.value for tier in job.speeds.failing)} tier is failing"
     if protection.lacks_state:
-        return "only stops and faults save the whole state; to lose less, add --replication 1"
+        return protection.advice or "only stops and faults save the whole state; to lose less, add --replication 1"
     if settings.save is None and node.steps is None:
         return "add --save DIRECTORY"
     if node.steps is None:

@@ -28,6 +28,7 @@ from ...settings import has_automatic_local_interval, warn_once
 from ..collectives import first_of_any_rank, on_any_rank
 from ..framework import Framework
 from ..megatron_writer.save_record import SaveRecord
+from ..megatron_writer.whole_checkpoint import can_keep_whole
 from ..origin import ORIGIN, Origin, omitted_state
 from ..writer_choice import other_value
 from .eligibility import StandbySupport, awaits_commit, copies_whole_state, packed_layout, standby_support
@@ -133,10 +134,13 @@ class MegatronStandbys:
         checkpoint = self._framework.config.checkpoint
         risk = risk_of(self._round)
         risk.has_framework_standbys = self.is_on  # this holds the line on the risk back
+        lacks_whole = bool(omitted_state(checkpoint)) and not can_keep_whole(checkpoint)
+        if lacks_whole:
+            advice = "no round can resume from the job's own checkpoints; to lose less, save the whole state in them"
         risk.note_advice(advice)
         has_local_tier = isinstance(self._round.settings.non_persistent_save_interval, int)
         # Without standby checkpoints, each periodic one gets a whole one beside it (`whole_checkpoint.py`).
-        lacks_state = self.is_on and bool(omitted_state(checkpoint))
+        lacks_state = lacks_whole or (self.is_on and bool(omitted_state(checkpoint)))
         steps = checkpoint.save_interval or None
         risk.note_own_checkpoints(self._cause, steps=steps, has_local_tier=has_local_tier, lacks_state=lacks_state)
 
