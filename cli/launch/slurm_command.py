@@ -149,11 +149,7 @@ def request_of(args: argparse.Namespace) -> JobRequest:
         print_note("slurm", line)
     for line in prefix_warnings(args.prefix, os.environ, has_srun_options=bool(args.srun)):
         print_note("slurm", line)
-    # A framework's script names its directory itself.
-    has_framework = args.framework not in (None, LOOP) or framework_option.trains_with_megatron(
-        _as_run(program), os.environ
-    )
-    if not has_framework and settings.save is None and settings.non_persistent_local_ckpt_dir is None:
+    if settings.save is None and settings.non_persistent_local_ckpt_dir is None and not _may_name_save(args, program):
         needed = "--save DIR --save-interval N --most-recent-k 3"
         print_note("slurm", f"perdure saves no checkpoints in this job; to save them, add {needed}")
     srun = [f"{name}={value}" if value else name for name, value in args.srun]
@@ -164,9 +160,14 @@ def request_of(args: argparse.Namespace) -> JobRequest:
     )
 
 
-def _as_run(program: list[str]) -> list[str]:
-    """Return the command with the Python that `perdure run` puts before a script."""
-    return ["python", *program] if program[0].endswith(".py") else program
+def _may_name_save(args: argparse.Namespace, program: list[str]) -> bool:
+    """Return whether the script may belong to a framework, and so name its directory itself."""
+    if args.framework is not None:
+        return args.framework != LOOP
+    if program[0].endswith(".py"):
+        program = ["python", *program]
+    is_unseen = any(word.endswith(".py") and not os.path.exists(word) for word in program)  # it is in the image
+    return is_unseen or framework_option.trains_with_megatron(program, os.environ)
 
 
 def segment_warnings(segment: str, nodes: int, reserves: int) -> Iterator[str]:

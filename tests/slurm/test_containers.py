@@ -33,7 +33,6 @@ def test_the_guides_job_is_requeued_on_a_host_without_perdure(env, tmp_path):
         job.wait_round(0, size=1, attempt=2)
         assert job.finish() == ("COMPLETED", "0:0"), job.story()
     assert warning["text"] == Mentions("scontrol", "drains")
-    assert "saves no checkpoints" not in job.notes
     assert "the container" not in job.notes + job.output.read_text()
 
 

@@ -96,6 +96,11 @@ def test_the_script_adds_only_the_world_size(line, expected, tmp_path, capsys):
     assert "saves no checkpoints" in said
 
 
+def test_a_script_that_only_the_nodes_have_may_be_megatrons(capsys):
+    assert main(["slurm", "/opt/image/pretrain.py"]) == ExitCode.COMPLETED
+    assert "saves no checkpoints" not in capsys.readouterr().err
+
+
 @pytest.mark.parametrize(("framework", "is_said"), [("megatron", False), ("huggingface", False), ("loop", True)])
 def test_a_frameworks_script_may_save_without_an_option(framework, is_said, capsys):
     assert main(["slurm", "--framework", framework, "train.py"]) == ExitCode.COMPLETED
