@@ -1,4 +1,4 @@
-"""The Bridge jobs that 0.9.0 has left continue as tests/stored/job-99302b1e/README.md says."""
+"""The Bridge jobs that 0.9.0 and 0.10.0 have left continue as the READMEs of their samples in tests/stored say."""
 
 import os
 import re
@@ -9,6 +9,7 @@ import pytest
 
 from ...mentions import Mentions
 from ...stored.test_jobs_of_0_9 import SAMPLE
+from ...stored.test_jobs_of_0_10 import SAMPLE as SAMPLE_OF_0_10
 from ...stored.two_nodes import implied_tier, restore_tier, run_nodes, unpack
 from .conftest import BridgePopen, environment, visible_gpus
 from .jobs import DEADLINE_S
@@ -118,3 +119,36 @@ def test_without_its_local_tier_the_job_continues_from_save_and_names_a_changed_
     assert final_weights(output) == final_weights(run_plain("full", "dataset.random_seed=7"))
     (warning,) = (line for line in output.splitlines() if "WARN" in line and "seed" in line)
     assert warning == Mentions("7")
+
+
+ENERGON_SAMPLES = {7: "[36, 161]", 8: "[131, 7]", 9: "[116, 165]", 10: "[106, 98]"}
+
+
+@pytest.fixture
+def energon_job(tmp_path):
+    directory = tmp_path / "job"
+    unpack(SAMPLE_OF_0_10 / "energon.tar.xz", directory, "bridge.py", "tiny_gpt.py", "tiny_energon.py")
+    return directory
+
+
+@pytest.fixture
+def run_energon(energon_job, gpus, temporary):
+    """Return a function that continues the job without --framework, and returns the output."""
+    script = ("--preload=off", "--", BridgePopen.python, "bridge.py")
+    env = environment(gpus, temporary)
+    return lambda: run_nodes(energon_job, *script, env=env, node_envs=[visible_gpus(0, 1)], popen=BridgePopen)
+
+
+def test_the_energon_job_continues_from_its_standby_checkpoint(run_energon):
+    output = run_energon()
+    assert "the resume from step 6 is verified" in output
+    assert {int(step): text for step, text in re.findall(r"step (\d+) reads (.*)", output)} == ENERGON_SAMPLES
+
+
+@pytest.mark.loses_work("missing_checkpoint")
+def test_the_energon_job_catches_up_without_its_loaders_state(energon_job, run_energon):
+    for directory in (*energon_job.glob("checkpoints/standby_*"), energon_job / "checkpoints/energon"):
+        shutil.rmtree(directory)
+    output = run_energon()
+    assert "step 5 reads" in output
+    assert all(f"step {step} reads {text}" in output for step, text in ENERGON_SAMPLES.items()), output
