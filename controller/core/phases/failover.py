@@ -36,6 +36,7 @@ def on_opened(job: JobState, event: Opened) -> None:
     job.node = event.node
     job.quoted_run_dir = event.quoted_run_dir
     job.is_in_slurm = event.is_in_slurm
+    job.is_requeued = event.is_requeued
     job.expected = event.expected or job.expected
     # All deadlines are on the previous controller's clock. `_restart_timers` sets those that are still needed.
     job.timers.clear()

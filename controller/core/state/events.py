@@ -42,6 +42,7 @@ class Opened(msgspec.Struct, frozen=True, tag="opened"):
     changed: the settings that operators have changed in earlier attempts.
     is_in_slurm: this controller runs in a Slurm job, and answers `AskSlurm`.
     user: the ID of the user who runs the job.
+    is_requeued: Slurm has started this attempt after a requeue, and no person has.
     """
 
     job: str
@@ -58,6 +59,7 @@ class Opened(msgspec.Struct, frozen=True, tag="opened"):
     changed: dict[str, ChangedSetting] = {}
     is_in_slurm: bool = False
     user: int = 0
+    is_requeued: bool = False
 
 
 class Attached(msgspec.Struct, frozen=True, tag="attached"):

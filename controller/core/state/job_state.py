@@ -188,6 +188,8 @@ class JobState(msgspec.Struct):
     """See `Opened.quoted_run_dir`."""
     is_in_slurm: bool = False
     """See `Opened.is_in_slurm`."""
+    is_requeued: bool = False
+    """See `Opened.is_requeued`."""
     attempt_id: int = 0
     """Distinguishes this job's checkpoints from other jobs'. From the first round on, only a rollback changes it."""
     began: float = 0.0

@@ -7,7 +7,8 @@ Rules:
    apart from requeues for failures, for which a higher step is progress even if it is not stored.
 3. `JobState.past` counts an attempt from the beginning of its stop, because Slurm may kill it before its end.
 4. An attempt that is killed cannot apply the limit. Nor can one whose agents exit before Slurm has named the cause of
-   the stop, or before its last commit is over. The next attempt then ends before it trains.
+   the stop, or before its last commit is over. The next attempt then ends before it trains, unless a person has
+   started it, who may have raised the time limit.
 """
 
 from .....protocol.exit_codes import ExitCode
@@ -51,7 +52,7 @@ def end_if_limit_was_passed(job: JobState) -> bool:
     """Apply rule 4. Return whether the job ends."""
     limit = job.settings.num_job_retries_on_failure
     count = job.retries.unstored_before
-    if limit is None or count <= limit:
+    if limit is None or count <= limit or not job.is_requeued:
         return False
     return job.end(ExitCode.NOT_STORED, f"not trying again: {_describe(count, limit)}; {ADVICE}, and start it again")
 

@@ -67,6 +67,7 @@ class Attempt:
         opened = Opened(
             "job", self.number, 1, ALLOCATION_SIZE, self.settings, self.epoch + clock.now, life.sources, past,
             node=nodes[0].name, is_in_slurm=True,
+            is_requeued=True,
         )  # fmt: skip
         self.decide(opened)
         self._announce_limit()

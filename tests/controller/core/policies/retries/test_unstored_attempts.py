@@ -23,6 +23,7 @@ def attempt(past=None, **settings):
     usual = {"num_job_retries_on_failure": 2, "trainer_save_dir": "/run"}
     core = CoreHarness((1, 1), replace(RANK, **usual | settings), past=past)
     core.state.is_in_slurm = True
+    core.state.is_requeued = True
     return core
 
 
@@ -35,6 +36,12 @@ def end_stop(core):
 def signal(core, code, answer):
     core.do(StopAsked(code, f"signal {code}", "n0"))
     core.do(SlurmAnswered(code, answer))
+
+
+def test_a_launch_by_a_person_trains_although_the_limit_was_passed():
+    core = attempt(AttemptCarryover(unstored_stops=3))
+    core.state.is_requeued = False
+    assert core.form().phase is JobPhase.RUNNING
 
 
 def test_the_third_attempt_in_a_row_ends_the_job():
