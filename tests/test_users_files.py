@@ -143,7 +143,7 @@ def test_a_self_test_keeps_the_files_that_its_directory_had(tmp_path):
     put(tmp_path, "selftest/job-list.txt")
     directory = SharedDirectory(tmp_path / "selftest")
     directory.publish(LeaderOrder())
-    put(directory.path, "job-0/perdure.log")
+    put(directory.path, "job-0/perdure.log", "job-0.node-1.log")
     directory.clean(keep_logs=False)
     assert os.listdir(directory.path) == ["job-list.txt"]
 

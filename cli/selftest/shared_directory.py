@@ -18,7 +18,7 @@ from ...worker_runtime.selftest.cases import SelftestJob
 T = TypeVar("T")
 
 DEFAULT_PARENT = "perdure-runs"
-_OWN_ENTRY = re.compile(r"node-\d+\.json|order\.json|left-\d+|job-\d+")
+_OWN_ENTRY = re.compile(r"node-\d+\.json|order\.json|left-\d+|job-\d+(\.node-\d+\.log)?")
 
 
 class SelftestNode(msgspec.Struct, frozen=True):
