@@ -94,6 +94,7 @@ SET: dict[str, Any] = {
     "ckpt_step": None,
     "rollback_id": None,
     "trainer_save_dir": "own",
+    "lazy_save": True,
     "async_save": True,
     "on_busy": "wait",
     "save_timeout": 57.0,
