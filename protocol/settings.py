@@ -548,6 +548,14 @@ class Settings(msgspec.Struct, frozen=True):
             off="preload only torch",
         ),
     ] = "auto"
+    keep_code: Annotated[
+        bool,
+        Knob(
+            "Restart and requeue with the Python files and Megatron options that the job began with, whatever is "
+            "edited meanwhile.",
+            Settable.AT_LAUNCH,
+        ),
+    ] = True
     copy_compiled_code: Annotated[
         bool,
         Knob("Copy each rank's code from torch.compile to new nodes, through the run directory.", Settable.AT_LAUNCH),

@@ -573,8 +573,8 @@ class Directive(msgspec.Struct, frozen=True, tag="directive", omit_defaults=True
     """The number of the latest inquiry that is concluded."""
     is_stalled: bool = False
     """The job waits for a file system that stalls on most nodes, so no timeout runs."""
-    reloaded_round: int = 0
-    """The first round after the latest `perdure reload`; 0 if there was none."""
+    edition: int = 0
+    """The ID of the edition that new processes run; see `run_files/editions.py`."""
 
 
 class InjectFault(msgspec.Struct, frozen=True, tag="harm"):

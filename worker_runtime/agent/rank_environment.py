@@ -9,6 +9,7 @@ assignment, which is early enough because the NCCL variables are read when a pro
 from ...protocol.control.script_requests import MEGATRON_UNTESTED, SCRIPT_SAVE
 from ...protocol.log_events.job import GpusEvent, ThreadsEvent
 from ...protocol.messages.log_line import LogLine
+from ...protocol.run_files.editions import EDITION
 from ...protocol.settings import Settings
 from ..shared.environment_rules import TORCHRUN_DEFAULTS, describe_defaults, nccl_defaults, too_few_gpus
 from ..shared.stderr import ROUTED_OUTPUT
@@ -28,6 +29,7 @@ class RankEnvironment:
         if options.logs.has_streams or options.logs.shown:
             ours[ROUTED_OUTPUT] = "1"
         self._common = {**threads, **options.environ, **ours}
+        self._common.pop(EDITION, None)  # a rank of another job may have launched this one
         if options.command[1:2] != ("-u",):
             # Python would hold back what it prints to a pipe, and lose it when the rank is killed.
             self._common.setdefault("PYTHONUNBUFFERED", "1")
@@ -56,6 +58,11 @@ class RankEnvironment:
         if text := too_few_gpus(options.slots, options.gpus, options.first_index):
             lines.append(LogLine.of(GpusEvent(text, level="warning"), once=True))
         return lines
+
+    def add(self, variables: dict[str, str]) -> None:
+        """Set `variables` for all processes that start from now on."""
+        self._common.update(variables)
+        self.base.update(variables)
 
     def of_rank(self, local_rank: int, error_file: str) -> dict[str, str]:
         """Return the variables that torchrun's options and the script's `save` add to those of a rank assignment."""

@@ -416,7 +416,7 @@ class Agent:
         if directive.phase is Phase.END and not directive.awaits_copy:
             self._controllers.job_ended = True
         self._do(self._machine.directed(incarnation, directive, time.monotonic()))
-        self._ranks.forks.follow_reload(self._machine.directive.reloaded_round)
+        self._ranks.follow_edition(self._machine.directive.edition)
         self._daemon.adopt_orders()
         if self._machine.directive.awaits_copy:
             self._awaits_copy.set()

@@ -24,6 +24,7 @@ from ...protocol.messages.log_line import LogLine
 from ...protocol.names import LISTEN_ADDRESS, NO_ROUND, RESERVE, STORE_SECRET, Slot
 from ...protocol.reports.observation import OBSERVED
 from ...protocol.reports.position import Position
+from ...protocol.run_files.editions import EDITION, Edition
 from ...protocol.run_files.keys import store_secret
 from ...protocol.settings import OFF, Settings
 from ...protocol.transport.wire import listen_address
@@ -93,6 +94,7 @@ class RankSupervisor:
         """The ports that are reserved for slots without a process."""
         self._cpus: dict[int, list[int]] = {}
         """The CPUs to which each local rank is bound, if any."""
+        self._edition = 0
         self._may_start = trio.Event()
         self._first_store = FirstStore()
         self._writers = KeptWriters(lambda text: context.log(LogLine.of(CheckpointsEvent(text))))
@@ -122,6 +124,16 @@ class RankSupervisor:
         for line in self.environment.settle(settings):
             self._context.log(line)
         self.forks.environ = dict(self.environment.base)
+
+    def follow_edition(self, id: int) -> None:
+        """Start further processes with the edition `id`."""
+        if id in (0, self._edition):
+            return
+        self._edition = id
+        if self._job.settings.keep_code:
+            edition = Edition.in_run_directory(self._context.options.run_dir, id)
+            self.environment.add({EDITION: str(edition.directory)})
+        self.forks.start_over(self.environment.base)
 
     # ---- actions ----------------------------------------------------------------------------------------------
 

@@ -103,7 +103,7 @@ def _shared(job: JobState) -> Directive:
         probed=job.file_systems.concluded,
         is_stalled=job.file_systems.suspends_timeouts,
         awaits_copy=job.final_copy.is_active,
-        reloaded_round=job.training.code.first_round,
+        edition=job.editions.id,
     )
     round = job.round
     if phase is Phase.HOLD and job.preview is not None and not round.assignments:

@@ -11,6 +11,7 @@ from ....protocol.host.text import counted
 from ....protocol.log_events.faults import AgentLostEvent
 from ....protocol.log_events.processes import AgentsEvent, AgentStatusEvent, IsolatedEvent, LinkEvent
 from ....protocol.messages.controller_agent import PROTOCOL_VERSION, Hello
+from ..policies.processes import editions
 from ..saves import ledger, orders
 from ..state import wording
 from ..state.commands import Accept, Refuse
@@ -50,6 +51,7 @@ def attached(job: JobState, event: Attached) -> None:
         )
         job.log(AgentLostEvent(text, level="error", host=known.host))
     agent, replaced = job.roster.admit(hello)
+    editions.on_agent(job, hello.program)
     job.preventive.forget(replaced)
     orders.agent_attached(job, agent, is_new=known is not agent)
     intake.lose_slots(job, replaced, FaultKind.AGENT_LOST, f"agent {agent.name} was replaced by another process")

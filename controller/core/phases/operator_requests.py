@@ -89,6 +89,7 @@ def _execute(job: JobState, request: OperatorRequest) -> str:
         case Action.STOP:
             if job.phase in ENDING:
                 return "the job is already ending"
+            job.editions.ends_with_attempt = True
             stopping.on_request(job, StopAsked(request.code, why))
             return ""
         case Action.DRAIN:

@@ -30,6 +30,7 @@ from .commands import Answer, Command, Log
 from .daemons import CheckpointDaemons
 from .debuggers import Debuggers
 from .diagnoses import Diagnoses
+from .editions import Editions
 from .events import StopAsked
 from .file_systems import FileSystems
 from .final_copy import FinalCopy
@@ -188,6 +189,7 @@ class JobState(msgspec.Struct):
     """See `Opened.quoted_run_dir`."""
     is_in_slurm: bool = False
     """See `Opened.is_in_slurm`."""
+    editions: Editions = msgspec.field(default_factory=Editions)
     is_requeued: bool = False
     """See `Opened.is_requeued`."""
     attempt_id: int = 0
@@ -537,6 +539,7 @@ class JobState(msgspec.Struct):
             retries,
             simulated=self.chaos.has_simulated,
             cases=cases,
+            edition=self.editions.for_next_attempt,
             unstored_stops=unstored_stops,
             stop_s=self.speeds.next_stop_s,
             is_measured=self.speeds.is_measured,

@@ -20,6 +20,7 @@ from ....protocol.host.text import counted
 from ....protocol.skips import Skip
 from .budget import LONG_ROUND_S
 from .diagnoses import Cases
+from .editions import Edition
 from .suspect_nodes import Exclusion
 
 ERRORS_KEPT = 16
@@ -64,6 +65,7 @@ class AttemptCarryover(msgspec.Struct, frozen=True, omit_defaults=True):
         perdure 0.9.0. The highest step that is known of that function. A higher one proves that it was not complete.
     benched: the nodes that get ranks last, because the training has continued when they sat out (`sit_outs.py`).
     deadlock: the latest proven deadlock, unless the training has passed its step.
+    edition: the files that the job has taken, unless the next attempt takes the present ones.
     """
 
     retries: int = 0
@@ -87,6 +89,7 @@ class AttemptCarryover(msgspec.Struct, frozen=True, omit_defaults=True):
     deadlock: Deadlock | None = None
     is_measured: bool = False
     unfinished_stop_s: float = 0.0
+    edition: Edition | None = None
 
     @property
     def of_stops(self) -> "AttemptCarryover":
@@ -96,6 +99,7 @@ class AttemptCarryover(msgspec.Struct, frozen=True, omit_defaults=True):
             is_measured=self.is_measured,
             unfinished_stop_s=self.unfinished_stop_s,
             unstored_stops=self.unstored_stops,
+            edition=self.edition,
         )
 
     @property

@@ -55,7 +55,7 @@ class Attempts:
         attempt_number(run, {"SLURM_RESTART_COUNT": str(self.number)}.get)
         self.number += 1
         logbook = Logbook(run.path, "llama", "host", io.StringIO())
-        self.past = past_of(run, logbook)
+        self.past = replace(past_of(run, logbook), edition=None)  # see test_editions.py
         logbook.close()
 
     def stop(self, how, step, *, function=0, worked_s=0.0):
@@ -89,7 +89,7 @@ def attempts(tmp_path):
 
 def progress_of(core):
     """Return the job's history without the measurement of its checkpoints."""
-    return replace(core.state.past, stop_s=0.0, is_measured=False)
+    return replace(core.state.past, stop_s=0.0, is_measured=False, edition=None)
 
 
 def by_request(core):

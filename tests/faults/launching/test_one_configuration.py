@@ -82,6 +82,7 @@ SET: dict[str, Any] = {
     "preload": None,
     "observe_only": True,
     "copy_compiled_code": False,
+    "keep_code": False,
     "empty_cuda_cache": False,
     "simulate_fault": True,
     "simulated_fault_type": "rank_killed",

@@ -78,15 +78,12 @@ class Forks:
         self._distrusted: set[Slot] = set()
         self._holding: dict[Slot, trio.CancelScope] = {}
         """Discards the successor, for each slot that may have one."""
-        self._reloaded_round = 0
         self._before_reload: dict[Slot, int] = {}
         """For each slot that has reported imports before the latest reload, the generation that did."""
 
-    def follow_reload(self, round: int) -> None:
-        """Forget the script's imports and end the server, if `round` is the first round of a further reload."""
-        if round <= self._reloaded_round:
-            return
-        self._reloaded_round = round
+    def start_over(self, environ: Environ) -> None:
+        """Forget the script's imports and end the server, because the job takes other files."""
+        self.environ = dict(environ)
         self._before_reload |= {slot: generation for slot, (generation, _) in self._reported.items()}
         self._reported.clear()
         self._scope.cancel()

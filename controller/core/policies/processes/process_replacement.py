@@ -16,7 +16,7 @@ from ...state.job_state import JobState
 from ...state.phase import JobPhase, Timer
 from ...state.recovery import FAILURES_LIMIT
 from ...state.roster import ALIVE, SlotRecord
-from . import edited_code
+from . import edited_code, editions
 
 
 def replace_failing_process(job: JobState) -> bool:
@@ -87,6 +87,7 @@ def replace_processes(job: JobState) -> bool:
             job.script.awaits_settings = True
             job.script.training_fields = ""
         edited_code.note_reload(job)
+        editions.note_reload(job)
     recovery.renewed_after = job.round.index
     for record in job.roster.slots():
         if record.standing in ALIVE and not record.dismissed and (is_reload or record.has_run_function):

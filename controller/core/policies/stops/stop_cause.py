@@ -28,6 +28,7 @@ limit, or within this share of a shorter job. SIGTERM may be anything, so it cou
 
 PREEMPTED = "Slurm has preempted the job"
 AT_TIME_LIMIT = "the job has reached its time limit"
+CANCELLED = "the job was cancelled, as by scancel"
 
 _SLURMS_CODES = (ExitCode.TERMINATED, ExitCode.REQUEUE)
 """The exit codes for the signals that Slurm sends by itself."""
@@ -93,6 +94,7 @@ def record(job: JobState, answer: SlurmAnswered) -> None:
     if is_new:
         stop.cause = cause
         stop.is_preemption = cause == PREEMPTED
+        job.editions.ends_with_attempt |= cause == CANCELLED
         job.is_at_time_limit = cause in (NEAR_TIME_LIMIT, AT_TIME_LIMIT)
     if is_new and stop.held_effect is None:
         job.log(StoppingEvent(reason(job)))
@@ -127,7 +129,7 @@ def _cause_in_slurm(job: JobState, code: int, slurm: SlurmJobState) -> str | Non
     if slurm.reason != UNEXPLAINED:
         return f"Slurm has ended the job with the reason {slurm.reason}"
     # Slurm reports the same if the batch script has exited with 0 while its step was running.
-    return "the job was cancelled, as by scancel"
+    return CANCELLED
 
 
 def _is_near_limit(job: JobState, code: int, left_s: float) -> bool:

@@ -71,7 +71,7 @@ def test_a_checkpoint_is_progress() -> None:
     core.fault("n0/0")
     core.settle()
     assert core.ending[0] == ExitCode.REQUEUE
-    assert core.state.past == AttemptCarryover(retries=1, step=20)
+    assert core.state.past == AttemptCarryover(retries=1, step=20, edition=core.state.editions.current)
 
 
 def test_the_reason_gives_the_retry_number_or_why_there_is_no_retry() -> None:
@@ -88,13 +88,13 @@ def test_a_preemption_neither_counts_nor_resets_retries() -> None:
     core = attempt(AttemptCarryover(retries=1, step=100))
     core.gone("n0/1", 75)
     assert core.ending[0] == ExitCode.REQUEUE
-    assert core.state.past == AttemptCarryover(retries=1, step=100)
+    assert core.state.past == AttemptCarryover(retries=1, step=100, edition=core.state.editions.current)
 
 
 def test_a_second_function_is_further_than_any_step_of_the_first() -> None:
     core = attempt(AttemptCarryover(retries=2, step=1000))
     core.returns("n0/0", "n0/1")
-    assert core.state.past == AttemptCarryover(function=1)
+    assert core.state.past == AttemptCarryover(function=1, edition=core.state.editions.current)
 
 
 # ---- failures that a requeue cannot fix -------------------------------------------------------------------------

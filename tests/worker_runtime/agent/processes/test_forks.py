@@ -56,11 +56,10 @@ def test_after_a_reload_each_slot_starts_by_exec_and_a_new_server_follows(run, u
             for slot in (FIRST, SECOND):
                 forks.importing(slot, 1, Importing("json"))
             await until(lambda: serves(forks, FIRST, "json"), 30.0)
-            forks.follow_reload(1)
+            forks.start_over(forks.environ)
             forks.importing(SECOND, 1, Importing("csv"))  # the earlier script has not exited yet
             assert forks.server_for(FIRST) is None
             forks.importing(FIRST, 2, Importing("decimal"))
-            forks.follow_reload(1)  # each directive repeats it
             await until(lambda: serves(forks, FIRST, "decimal"), 30.0)
             assert forks.server_for(SECOND) is None
 
