@@ -183,3 +183,6 @@ def __getattr__(name: str) -> Any:
 # A rank may stop at a breakpoint before it calls perdure. Its children inherit the variable, but lead no session.
 if "PERDURE_RANK_FD" in _os.environ and _os.getsid(0) == _os.getpid():
     _import_module("perdure.worker_runtime.rank.link.debugger").report_debuggers()
+# A script may read its options long before it calls a resilient function.
+if "PERDURE_RANK_FD" in _os.environ:
+    _import_module("perdure.worker_runtime.resume_check.setup_files").SETUP_FILES.watch()

@@ -1,7 +1,8 @@
-"""A training whose loss is no longer finite, and the checkpoint that it must keep."""
+"""A training whose loss is no longer finite, and the checkpoints that it must keep."""
 
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from enum import IntEnum
+from typing import NamedTuple
 
 import msgspec
 
@@ -49,3 +50,26 @@ def last_good_step(saved_steps: Iterable[int], bad_step: int) -> int | None:
     earlier = [step for step in saved_steps if step < bad_step]
     followed = [step for step in earlier if step + 1 < bad_step]
     return max(followed or earlier, default=None)
+
+
+class Spared(NamedTuple):
+    """What the retention of a framework's own checkpoints must keep.
+
+    bad_step: The step from which the loss has not been finite.
+    inexact_step: The step from which the latest inexact resume has continued.
+    """
+
+    bad_step: int | None = None
+    inexact_step: int | None = None
+
+    def among(self, saved_steps: Collection[int]) -> set[int]:
+        """Return the checkpoints to keep."""
+        steps: set[int | None] = set()
+        if self.bad_step is not None:
+            steps.add(last_good_step(saved_steps, self.bad_step))
+        if self.inexact_step is not None:
+            steps.add(max((step for step in saved_steps if step <= self.inexact_step), default=None))
+        return {step for step in steps if step is not None}
+
+
+NOTHING_SPARED = Spared()

@@ -45,3 +45,15 @@ class Exactness(msgspec.Struct, frozen=True):
 
 
 NO_EVIDENCE = Exactness()
+
+
+class SuspectLosses(msgspec.Struct, frozen=True):
+    """Recorded losses that may be wrong, because a device has failed since.
+
+    step: The last such step of the resilient function `function`.
+    ranks: The ranks that had those devices. Empty if any rank's loss may be wrong.
+    """
+
+    function: int
+    step: int
+    ranks: tuple[int, ...] = ()

@@ -107,8 +107,9 @@ class Settings(msgspec.Struct, frozen=True):
     inexact_data: Annotated[
         Literal["auto", "refuse", "resize", "allow"],
         Knob(
-            "What to do about a resume that skips or repeats samples or lacks a change: refuse it only if that is "
-            "shown to do harm, always refuse it, allow only other samples after a resize, or allow all.",
+            "What to do about a resume that skips or repeats samples, lacks a change or is proven wrong: refuse it "
+            "only if that is shown to do harm, always refuse it, allow only other samples after a resize, or allow "
+            "all.",
             Settable.BY_SCRIPT,
         ),
     ] = "auto"

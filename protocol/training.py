@@ -23,7 +23,7 @@ import msgspec
 
 from .arguments import Arguments
 from .divergence import Divergence
-from .exactness import NO_EVIDENCE, Exactness
+from .exactness import NO_EVIDENCE, Exactness, SuspectLosses
 from .lost_work import Setback
 from .reports.standby import StandbyHistory
 from .settings import Settings
@@ -114,6 +114,8 @@ class TrainingRecord(msgspec.Struct, frozen=True, omit_defaults=True):
         has_ended: The attempt has ended, and has not asked to be requeued.
         ended_early: A failure or a stop has ended the attempt, so the training is unfinished.
         exactness: What the checks of all resumes so far have found.
+        before_inexact: The `SaveId` that retention spares, because the latest inexact resume has followed it.
+        suspect_losses: Those that prove no resume wrong.
         is_paused: The attempt has reported that it leaves unfinished work without having failed.
         element: The attempt's `JobIdentity.element`.
         launch: The digest of the attempt's arguments. Empty in the records of earlier releases.
@@ -159,6 +161,8 @@ class TrainingRecord(msgspec.Struct, frozen=True, omit_defaults=True):
     disowned: tuple[int, ...] = ()
     longest_first_step_s: float = 0.0
     begun_function: int = 0
+    before_inexact: tuple[int, int, int] | None = None
+    suspect_losses: SuspectLosses | None = None
 
     @property
     def age(self) -> tuple[int, int]:

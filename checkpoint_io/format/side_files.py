@@ -74,7 +74,7 @@ SIDE_FILES = (
     SideFile(STEP_RECORDS, Scope.TRAINING, "the records of the steps that follow each checkpoint"),
     SideFile(FIRST_TRAINING, Scope.TRAINING, "marks the end of a script's first training"),
     SideFile(RECORD.format("<function>"), Scope.DIRECTORY, "lists a framework's own checkpoints"),
-    SideFile(DIVERGENCE.format("<function>"), Scope.DIRECTORY, "protects a framework's last good checkpoint"),
+    SideFile(DIVERGENCE.format("<function>"), Scope.DIRECTORY, "protects a framework's last good checkpoints"),
     SideFile(".perdure-training.json", Scope.DIRECTORY, "the training's attempts and rollbacks"),
     SideFile(".perdure-key-<user>", Scope.DIRECTORY, "the signing key, if any value needs one"),
     SideFile(".gitignore", Scope.DIRECTORY, "keeps that key out of a repository"),

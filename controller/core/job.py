@@ -225,6 +225,7 @@ _IN_EVERY_PHASE = (
     Rule(stalls.conclude, when=lambda job: _STALL in job.timers),
     Rule(overwrite_guard.decide, when=lambda job: _OVERWRITE in job.timers),
     Rule(resume_checks.decide, when=lambda job: job.round.resume.is_open),
+    Rule(resume_checks.resume_retention, when=lambda job: job.round.resume.has_held_retention),
     Rule(unreliable_devices.decide, when=lambda job: job.diagnoses.counts.uncounted),
     Rule(preventive_moves.review, when=preventive_moves.is_needed),
     Rule(unwritable_nodes.review, when=unwritable_nodes.is_needed),

@@ -153,9 +153,9 @@ class LightningSaves:
         return getattr(trainer.lightning_module.__class__, hook) is not getattr(self._package.LightningModule, hook)
 
     def _remove(self, original: Any, filepath: Any) -> None:
-        """Put off the removal of the last good checkpoint while the loss is not finite."""
+        """Put off the removal of the last good checkpoint, after an inexact resume or while the loss is not finite."""
         native = self._training.native
-        kept = last_good_paths(native.listed, native.bad_step)
+        kept = last_good_paths(native.listed, native.spared)
         outdated = [*self._outdated, filepath]
         self._outdated = []
         for path in outdated:

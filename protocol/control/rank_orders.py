@@ -85,6 +85,7 @@ class RankOrders(msgspec.Struct, frozen=True, tag="rank_orders", omit_defaults=T
     values: The settings that operators have changed. A rank takes those in `AT_ONE_STEP` only from an order.
     order: The round's latest order. A rank has received it before it answers the next question.
     speeds: The round's latest report of speeds, which no operator has requested. Only rank 0's agent gets it.
+    accepts_resume: The round trains on, although a rank has adverse evidence on its resume.
     """
 
     round: int
@@ -92,3 +93,4 @@ class RankOrders(msgspec.Struct, frozen=True, tag="rank_orders", omit_defaults=T
     question: StepQuestion | None = None
     order: StepOrder | None = None
     speeds: SpeedReport | None = None
+    accepts_resume: bool = False

@@ -302,6 +302,7 @@ class RoundRun:
         )
         self._store: Any = None
         """The round's store, if this rank hosts it."""
+        self._is_resume_accepted = False
         self._left_at = 0.0
         """When an exception has left the training function."""
         self._had_gradients = True
@@ -329,6 +330,8 @@ class RoundRun:
         match order:
             case RankOrders():
                 self.orders.obey(order)
+                if order.accepts_resume and order.round == self.enter.round:
+                    self._is_resume_accepted = True
                 self._runtime.torch.watchdog.set_hard_timeout(self.orders.settings.hard_timeout)
             case AskRescuable() | RescueOrder():
                 self.rescuing.obey(order)
@@ -441,6 +444,22 @@ class RoundRun:
         """Report that a round without a checkpoint may not train as a new process would."""
         self._check.note_doubt(lambda: Doubt(doubt))
 
+    def _await_acceptance(self, round: Round) -> None:
+        """Wait until the controller lets the round train on from a resume that differs, or ends the round."""
+        if self._is_resume_accepted:
+            return
+        # The controller waits for the other ranks' evidence, and may have to be replaced meanwhile.
+        limit_s = round.settings.barrier_timeout + round.settings.controller_timeout
+        deadline = monotonic() + limit_s
+        with round.pause(max=limit_s):
+            while not self._is_resume_accepted and self.call.wanted is None and monotonic() < deadline:
+                sleep(DIAGNOSIS_POLL_S)
+        if self.call.wanted is not None:
+            raise RoundInterrupted(self.call.wanted)  # even if the interrupt is deferred, because a save follows
+        if not self._is_resume_accepted:
+            round.log(f"the controller has not judged the resume within {limit_s:g} s, so this rank saves", "warning")
+            self._is_resume_accepted = True
+
     def _host_store(self, port: Port | None) -> None:
         """Start the round's store, now or when the training function imports torch."""
         hooks = self._runtime.torch
@@ -483,6 +502,7 @@ class RoundRun:
         set_current_round(round)
         runtime.waits.listener = self._calls
         self._check.open(enter, lambda: round.settings, runtime.link.send, runtime.checkpoints.defer_file)
+        self._check.hold = partial(self._await_acceptance, round)
         self.call.stop.waits = RoundStopWaits(
             round, self.call, runtime.page, runtime.checkpoints, self._calls, runtime.link.send
         )

@@ -458,6 +458,7 @@ class StepCycle:
 
     def before_copy(self) -> None:
         """Note that the state is about to be copied for a checkpoint other than a standby."""
+        self._check.before_save()
         if self.updates is not None:
             self.updates.note_checkpoint()
 

@@ -28,12 +28,14 @@ from ...protocol.host.text import clean, shortened
 from ...protocol.messages.agent_rank import Enter
 from ...protocol.optional.switches import RESUME_CHECK
 from ...protocol.reports.loaded_code import LoadedCode
-from ...protocol.reports.resume_check import STEPS_COMPARED, Comparison, ResumeCheck
+from ...protocol.reports.resume_check import STEPS_COMPARED, Comparison, Evidence, ResumeCheck
+from ...protocol.run_files.editions import edition_of_process
 from ...protocol.settings import Settings
 from ..collectives.devices import await_queued_work
-from .comparing import StepComparison, compare, has_same_batch
+from .comparing import StepComparison, compare, has_same_batch, is_evidence, weigh
 from .losses import LossWatch
 from .records import POLL_S, Conditions, Defer, Entry, Kind, RecordFile, native_id
+from .setup_files import SETUP_FILES
 from .source_files import SOURCE_FILES
 
 if TYPE_CHECKING:
@@ -42,6 +44,10 @@ if TYPE_CHECKING:
 P = ParamSpec("P")
 
 TEXT_LIMIT = 1000
+PATHS_REPORTED = 8
+PATH_LIMIT = 200
+STEPS_REPORTED = 4
+"""The length of `Evidence.recorded_steps`."""
 
 
 class Doubt(NamedTuple):
@@ -106,6 +112,14 @@ class RoundCheck:
         """The latest report, or a blank one before the first step. None in a round that does not resume."""
         self._doubts: list[Callable[[], Doubt | None]] = []
         self._known: StepComparison | None = None
+        self._evidence = Evidence()
+        self._weighed_steps = 0
+        """How many repeated steps have ended and are part of `_evidence`."""
+        self._changed_files: list[str] | None = None
+        """None until the first repeated step is weighed."""
+        self._volatile_files: list[str] = []
+        self.hold: Callable[[], None] = lambda: None
+        """Waits until the controller has accepted the resume. Raises `RoundInterrupted` if it ends the round."""
 
     @RESUME_CHECK.tolerant()
     def open(
@@ -118,6 +132,8 @@ class RoundCheck:
         """Become the check of this process. See `RecordFile` for `settings` and `defer`."""
         self._enter = enter
         self._send = send
+        edition = edition_of_process()
+        self._edition = 0 if edition is None else edition.id
         self._losses = LossWatch(enter, send)
         self.is_open = True
         RoundCheck.current = self
@@ -126,6 +142,7 @@ class RoundCheck:
 
     @RESUME_CHECK.local()
     def _open_records(self, settings: Callable[[], Settings], defer: Defer) -> None:
+        SETUP_FILES.watch()
         _hash_program()  # now, because the script may change its arguments or its directory
         with suppress(RuntimeError):  # the process cannot start a thread
             self._file = RecordFile(self._enter, settings, defer)
@@ -139,6 +156,8 @@ class RoundCheck:
         self.stop_recording()
         self._hooks.close()
         self._doubts = []
+        self.hold = lambda: None
+        SETUP_FILES.is_in_setup = True  # of the next resilient function
         if self._file is not None:
             self._file.close()
             self._file = None
@@ -197,11 +216,13 @@ class RoundCheck:
         self._report_code()
         self.stop_recording()
         self._hooks.close()
+        SETUP_FILES.end_setup()
         if self._report is None and (step or checkpoint):
             self._report = ResumeCheck(self._enter.round, step, is_final=False)
+            self._evidence = Evidence(is_final=False)
             if checkpoint is not None and self._file is not None:
                 self._entry = self._file.find(checkpoint)
-        elif self._report is not None and self._report.count:  # the trainer goes back by itself
+        elif self._report is not None and self._weighed_steps:  # the trainer goes back by itself
             self._entry = None
         if not RESUME_CHECK.has_failed:
             self._recorder = Recorder(step + 1, self._note_update, self._store_first_loss)
@@ -289,8 +310,9 @@ class RoundCheck:
         self._losses.poll()
         recorder = self._recorder
         if recorder is not None and recorder.draft.has_begun:
-            self._losses.add(step, recorder.draft)
             self._compare(recorder, recorder.draft)
+            self._weighed_steps += 1
+            self._losses.add(step, recorder.draft)
             recorder.begin_step(step + 1)
             self._store_followed()
             self._follow_on(recorder.draft)
@@ -299,8 +321,13 @@ class RoundCheck:
         if recorder is not None:
             recorder.end_blank_step(step)
         can_compare = recorder is not None and self._entry is not None
-        if self._report is not None and step > self._report.resumed_step and not can_compare:
+        if self._report is None or step <= self._report.resumed_step:
+            return
+        if not can_compare:
             self.conclude()
+        elif not self._evidence.is_final:  # no step may be recorded again, and retention waits for the evidence
+            self._evidence = replace(self._evidence, is_final=True)
+            self._send_report(self._report)
 
     @_guarded
     def end_updated_step(self) -> None:
@@ -429,7 +456,8 @@ class RoundCheck:
             steps = [draft.read() for draft in drafts if draft.has_begun or draft is self._stored_early]
             # A framework's checkpoint must not inherit the records of one that it has replaced.
             if steps or state or checkpoint == native_id(checkpoint.step):
-                entries.append(Entry(checkpoint, kind, self._conditions(self._recorder), steps, state))
+                files = dict(drafts[0].files)
+                entries.append(Entry(checkpoint, kind, self._conditions(self._recorder), steps, state, files))
         if entries:
             self._file.add(entries)
 
@@ -445,9 +473,70 @@ class RoundCheck:
         self._followed = unfinished
 
     def _conditions(self, recorder: "Recorder") -> Conditions:
+        enter = self._enter
         return Conditions(
-            self._enter.world_size, self._enter.original_attempt_id, *_hash_program(), *recorder.kernels()
+            enter.world_size, enter.original_attempt_id, *_hash_program(), *recorder.kernels(), self._edition
         )
+
+    # ---- a resume that may be proven wrong ------------------------------------------------------------------------
+
+    def before_save(self) -> None:
+        """Wait for the controller's decision if a repeated step has given adverse evidence. For the main thread."""
+        self._weigh_updated_step()
+        if self._evidence.is_adverse and get_ident() == main_thread().ident:
+            self.hold()
+
+    @_guarded
+    def _weigh_updated_step(self) -> None:
+        """A framework may save a step before its boundary."""
+        recorder = self._recorder
+        if self._report is None or self._evidence.is_final or recorder is None or not recorder.draft.record.rates:
+            return
+        self._weigh(recorder, recorder.draft, has_ended=False)
+        if self._evidence.is_adverse:
+            self._report_step(self._report, recorder, recorder.draft)
+        else:
+            self._send_report(self._report)
+
+    @property
+    def inexact_step(self) -> int | None:
+        """The resumed step if its checkpoint must stay, because the resume differs or has a reason to."""
+        evidence = self._evidence
+        if self._report is not None and replace(self._report, evidence=evidence).differs_much:
+            return self.resumed_step
+        if not evidence.is_final and (self._changed_files or any(doubt.refusal for doubt in self.doubts())):
+            return self.resumed_step
+        return None
+
+    def _weigh(self, recorder: "Recorder", draft: "Draft", *, has_ended: bool) -> None:
+        """Add a repeated step to the evidence."""
+        entry = self._entry
+        index = self._weighed_steps
+        conditions = self._conditions(recorder)
+        is_recorded = entry is not None and index < len(entry.steps) and draft.step not in self._enter.doubted
+        if entry is None or not is_recorded or not is_evidence(entry, conditions):
+            self._evidence = replace(self._evidence, is_final=True)
+            return
+        if draft.is_pending and not self._is_frozen:
+            await_queued_work()
+        if self._changed_files is None:
+            self._changed_files, self._volatile_files = SETUP_FILES.compare(entry.files)
+        found = weigh(entry, index, draft.read(), conditions)
+        is_known_other = self._known is not None and self._known.comparison <= Comparison.OTHER_BATCH
+        if self._evidence.has_other_inputs or is_known_other:
+            found = replace(found, has_other_inputs=True)
+        if found.is_adverse:
+            found = replace(found, recorded_steps=self._recorded_steps(entry, conditions))
+        is_final = found.is_adverse or (has_ended and index + 1 == len(entry.steps))
+        self._evidence = replace(found, step=draft.step, count=index + 1, is_final=is_final)
+
+    def _recorded_steps(self, resumed: Entry, conditions: Conditions) -> tuple[int, ...]:
+        """Return `Evidence.recorded_steps`."""
+        entries = () if self._file is None else self._file.earlier
+        others = (entry for entry in entries if entry.kind == "durable" and entry.checkpoint != resumed.checkpoint)
+        comparable = (entry for entry in others if is_evidence(entry, conditions) and entry.steps[0].rates)
+        steps = {entry.checkpoint.step for entry in comparable if entry.checkpoint.step <= resumed.checkpoint.step}
+        return tuple(sorted(steps)[-STEPS_REPORTED:])
 
     # ---- reporting ------------------------------------------------------------------------------------------------
 
@@ -472,9 +561,14 @@ class RoundCheck:
     @RESUME_CHECK.tolerant()
     def note_dropped_state(self, step: int, objects: str) -> None:
         """Report at once that the resume from `step` is not exact, because not every trainer's steps are compared."""
-        if self.is_open:
-            self._known = StepComparison(Comparison.DROPPED_STATE, _for_log(objects))
-            self._send_report(self._report or ResumeCheck(self._enter.round, step))
+        if not self.is_open:
+            return
+        self._known = StepComparison(Comparison.DROPPED_STATE, _for_log(objects))
+        if self._report is not None:
+            self._send_report(self._report)
+            return
+        self._evidence = Evidence(is_final=False)  # `begin` has yet to find the records
+        self._send_with_doubt(ResumeCheck(self._enter.round, step, **self._known._asdict()))
 
     @_guarded
     def note_other_state(self, detail: str) -> None:
@@ -495,12 +589,21 @@ class RoundCheck:
         self._losses.poll()
         if self._recorder is not None and self._recorder.draft.record.rates:
             self._compare(self._recorder, self._recorder.draft)
-        if self._report is not None and not self._report.is_final:
+        if self._report is not None and not (self._report.is_final and self._evidence.is_final):
+            self._evidence = replace(self._evidence, is_final=True)
             self._send_report(replace(self._report, is_final=True))
 
     def _compare(self, recorder: "Recorder", draft: "Draft") -> None:
-        report = self._report
-        if report is None or report.is_final:
+        """Add a step that has ended to the evidence and to the report."""
+        if self._report is None or (self._report.is_final and self._evidence.is_final):
+            return
+        if not self._evidence.is_final:
+            self._weigh(recorder, draft, has_ended=True)
+        self._report_step(self._report, recorder, draft)
+
+    def _report_step(self, report: ResumeCheck, recorder: "Recorder", draft: "Draft") -> None:
+        if report.is_final:
+            self._send_report(report)
             return
         entry = self._entry
         if draft.step in self._enter.doubted:  # its earlier result was rejected
@@ -521,7 +624,7 @@ class RoundCheck:
             report = replace(report, is_final=True)
         else:
             report = replace(report, step=draft.step, is_final=True, detail=result.detail)
-        if report.is_final:
+        if report.is_final and self._evidence.is_final:
             recorder.needs_loaded = False
         self._send_report(replace(report, has_external_loader=self.has_external_loader))
 
@@ -542,7 +645,13 @@ class RoundCheck:
     def _send_with_doubt(self, report: ResumeCheck) -> None:
         doubts = self.doubts()
         doubt = max(doubts, key=lambda doubt: (doubt.refusal is not None, doubt.is_lasting), default=Doubt(""))
-        report = replace(report, is_doubt_lasting=any(each.is_lasting for each in doubts))
+        report = replace(
+            report,
+            is_doubt_lasting=any(each.is_lasting for each in doubts),
+            evidence=self._evidence,
+            changed_files=_for_report(self._changed_files or []),
+            volatile_files=_for_report(self._volatile_files),
+        )
         self._send(replace(report, doubt=_for_log(doubt.text), refusal=_for_log(doubt.refusal or "")))
 
 
@@ -562,6 +671,11 @@ def _hash_program() -> tuple[int, int]:
         if Path(sys.argv[0]).is_file():
             source = Path(sys.argv[0]).read_bytes()
     return xxh3_64_intdigest(source), int(digest_of(arguments_of(sys.argv[1:])), 16)
+
+
+def _for_report(paths: list[str]) -> tuple[str, ...]:
+    """Shorten paths at their beginning, because the end names the file."""
+    return tuple(clean(path)[-PATH_LIMIT:] for path in paths[:PATHS_REPORTED])
 
 
 def _for_log(text: str) -> str:

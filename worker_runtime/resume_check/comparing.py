@@ -5,19 +5,14 @@ model, as with a timestamp. A close loss proves less, because a trained model ha
 """
 
 from itertools import product
-from math import inf, isclose
+from math import isclose
 from typing import NamedTuple
 
-from ...protocol.reports.resume_check import Comparison
+from ...protocol.reports.resume_check import TOLERANCE, Comparison, Evidence, distance_of
 from .records import ITEMS, Conditions, Entry, StepRecord, TakenBatch
 
-TOLERANCE = 0.03
-"""The relative difference up to which kernels that are not deterministic explain another loss.
-
-This is twice the largest difference that `benchmarks/tolerance.py` has measured.
-"""
-SMALLEST_LOSS = 1e-3
-"""A smaller loss gets the tolerance of this one, because it may be a difference of large terms."""
+RATE_ROUNDING = 1e-6
+"""The relative difference of learning rates that rounding to float32 explains."""
 
 
 class StepComparison(NamedTuple):
@@ -42,6 +37,8 @@ def compare(entry: Entry | None, index: int, step: StepRecord, conditions: Condi
         return result
     if entry.steps[index].blank_steps != step.blank_steps:  # a new process warms up before it replays a CUDA graph
         return StepComparison(Comparison.NO_RECORD, "the earlier run has recorded other steps")
+    if is_same_edition(earlier, conditions):
+        return result
     # What the user has changed on purpose may explain the difference, but need not: a run's name would not.
     is_new_launch = earlier.attempt != conditions.attempt
     if earlier.script != conditions.script:
@@ -51,6 +48,48 @@ def compare(entry: Entry | None, index: int, step: StepRecord, conditions: Condi
     if is_new_launch and result.comparison is Comparison.OTHER_RATES:
         return StepComparison(Comparison.NO_RECORD, doubt=f"this launch has the learning rate {result.detail}")
     return result
+
+
+def is_same_edition(earlier: Conditions, now: Conditions) -> bool:
+    """Whether no start in between has taken the present files, so that no difference can be on purpose."""
+    return bool(now.edition) and earlier.edition == now.edition
+
+
+def is_evidence(entry: Entry, conditions: Conditions) -> bool:
+    """Whether the steps of `entry` can prove that a resume under `conditions` is wrong."""
+    earlier = entry.conditions
+    return bool(entry.steps) and is_same_edition(earlier, conditions) and earlier.world_size == conditions.world_size
+
+
+def weigh(entry: Entry, index: int, step: StepRecord, conditions: Conditions) -> Evidence:
+    """Return what a step shows beyond last bits, given an entry that `is_evidence`. The caller numbers the step."""
+    recorded = entry.steps[index]
+    if recorded.blank_steps != step.blank_steps:
+        return Evidence()
+    result = _compare_steps(recorded, step, TOLERANCE)
+    if result.comparison is Comparison.NO_RECORD:
+        return Evidence(has_other_inputs=bool(result.doubt))
+    then = result.recorded_loss
+    tolerance = max(_tolerance(entry.conditions, conditions, index), RATE_ROUNDING)
+    return Evidence(
+        has_other_inputs=result.comparison in (Comparison.OTHER_BATCH, Comparison.OTHER_RANDOM),
+        is_far=then is not None and distance_of((then, result.loss)) > TOLERANCE,
+        loss=result.loss,
+        recorded_loss=then,
+        other_rate=_missing_rate(recorded, step, tolerance) or "",
+    )
+
+
+def _missing_rate(recorded: StepRecord, step: StepRecord, tolerance: float) -> str | None:
+    """Like `_other_rate`, but allow for a gradient scaler that has skipped one of several optimizers in either run."""
+    if len(step.rates) < len(recorded.rates):
+        return None
+    if len(step.rates) > len(recorded.rates):
+        updates = [StepRecord(rates=[rates]) for rates in step.rates]
+        earlier_updates = [StepRecord(rates=[rates]) for rates in recorded.rates]
+        if all(any(not _other_rate(then, now, tolerance) for now in updates) for then in earlier_updates):
+            return None
+    return _other_rate(recorded, step, tolerance)
 
 
 def has_same_batch(recorded: StepRecord, step: StepRecord) -> bool:
@@ -98,8 +137,8 @@ def _compare_steps(recorded: StepRecord, step: StepRecord, tolerance: float) -> 
         if step.losses:
             return StepComparison(Comparison.NO_RECORD, "the fault came before the step's loss")
         return StepComparison(Comparison.SAME_INPUTS)
-    worst = max(pairs, key=_distance)
-    distance = _distance(worst)
+    worst = max(pairs, key=distance_of)
+    distance = distance_of(worst)
     if distance > tolerance:
         has_other_data = any(then != now for then, now in [*batches, *taken])
     if has_other_data and (distance or not any(recorded.losses)):  # any batch may have the loss 0
@@ -122,16 +161,9 @@ def _count_warm_ups(recorded: list[float], losses: list[float | None], tolerance
     if len(losses) == ITEMS:  # the step has had more passes than a record holds
         further = ITEMS - 1
     for limit, count in product((0.0, tolerance), range(further + 1)):
-        if recorded and _distance((recorded[0], losses[count])) <= limit:
+        if recorded and distance_of((recorded[0], losses[count])) <= limit:
             return count
     return 0
-
-
-def _distance(losses: tuple[float, float | None]) -> float:
-    then, now = losses
-    if now is None:
-        return inf
-    return abs(now - then) / max(abs(then), SMALLEST_LOSS)
 
 
 def _other_rate(recorded: StepRecord, step: StepRecord, tolerance: float) -> str | None:

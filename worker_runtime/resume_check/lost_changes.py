@@ -1,7 +1,7 @@
 """Applies `inexact_data` to a change of the training state that a resume lacks.
 
 Such a change may be harmless, like a hook that only prints. So with `auto` it is a doubt, which leads to a refusal only
-if the repeated step has the same inputs and another loss. With `allow` it never does. `refuse` and `resize` do not wait
+if the repeated step has the same inputs and a far loss. With `allow` it never does. `refuse` and `resize` do not wait
 for that evidence.
 """
 

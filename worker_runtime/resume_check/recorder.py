@@ -21,6 +21,7 @@ from ...checkpoint_io.random_state import Streams, basic_streams, digest_of
 from ..shared.uncompiled import uncompiled
 from .batch_hashes import hash_batch, hash_taken
 from .records import ITEMS, StepRecord
+from .setup_files import SETUP_FILES, Checksums
 
 SLOTS = 64 * ITEMS
 _NOT_ARRIVED = -sys.float_info.max
@@ -38,6 +39,7 @@ class Draft:
     expected_rates: The first update's learning rates, if they were known at the first backward pass.
     generators: Their states at the first backward pass, and `earlier_generators` at that of the previous step. Only
         `read` hashes them, because most drafts are never read.
+    files: The files of the set-up, as they were known before the step.
     """
 
     step: int
@@ -50,6 +52,7 @@ class Draft:
     expected_rates: list[float] | None = None
     generators: Streams = field(default_factory=Streams)
     earlier_generators: Streams = field(default_factory=Streams)
+    files: Checksums = field(default_factory=lambda: SETUP_FILES.checksums)
 
     @property
     def has_begun(self) -> bool:

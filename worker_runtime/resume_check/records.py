@@ -28,6 +28,7 @@ from ...protocol.host.limited_reads import FileTooLarge
 from ...protocol.messages.agent_rank import Enter
 from ...protocol.optional.switches import RESUME_CHECK
 from ...protocol.settings import Settings
+from .setup_files import SETUP_FILES
 
 FORMAT = 1
 IN_RUN_DIRECTORY = "step-records"
@@ -96,6 +97,7 @@ class Conditions(msgspec.Struct, frozen=True):
     script, arguments: Hashes of the main file and of its command line.
     kernels: Identifies the device and the libraries if a forward pass is deterministic. Otherwise it is empty.
     is_update_deterministic: The backward pass is deterministic too.
+    edition: The job's edition, which changes when a start takes the present files. 0 if every start does.
     """
 
     world_size: int
@@ -104,12 +106,14 @@ class Conditions(msgspec.Struct, frozen=True):
     arguments: int
     kernels: str
     is_update_deterministic: bool
+    edition: int = 0
 
 
 class Entry(msgspec.Struct, omit_defaults=True):
     """The steps that have followed a checkpoint in the round that saved it.
 
     state: An adapter's hashes of saved state whose absence the next losses would not show.
+    files: The `SetupFiles.checksums` when the checkpoint was taken.
     """
 
     checkpoint: SaveId
@@ -117,6 +121,7 @@ class Entry(msgspec.Struct, omit_defaults=True):
     conditions: Conditions
     steps: list[StepRecord]
     state: dict[str, int] = {}
+    files: dict[int, int] = {}
 
 
 class _Contents(msgspec.Struct):
@@ -174,6 +179,7 @@ class RecordFile:
         self._added: list[Entry] = []
         self._written = self._added
         self._attempts = 0
+        self._looked_at_step = 0 if enter.resume is None else enter.resume.step
         self._awaits_save = settings().lazy_save
         """Whether `save` may not exist yet, so that the records go to the run directory."""
         self._wakeups = SimpleQueue[None]()
@@ -198,6 +204,11 @@ class RecordFile:
             # The job may resume from this checkpoint again, so later standby checkpoints must not displace it.
             self.add([replace(entry, kind="durable")])
         return entry
+
+    @property
+    def earlier(self) -> Sequence[Entry]:
+        """The entries of earlier rounds, as far as they have been read."""
+        return self._earlier or ()
 
     def add(self, entries: Sequence[Entry]) -> None:
         self._added = _latest([*self._added, *entries])
@@ -272,9 +283,17 @@ class RecordFile:
                 break
             self._synchronize()
             self._attempts += 1
+            self._look_at_setup_files()
             self._closing.wait((self._enter.world_size - 1 - self._enter.rank) / WRITES_PER_S)
         if self._added is not self._written:
             self._synchronize()
+
+    def _look_at_setup_files(self) -> None:
+        """Look once for each new checkpoint, although its entry is written after each of its steps."""
+        step = max((entry.checkpoint.step for entry in self._added), default=0)
+        if step > self._looked_at_step:
+            self._looked_at_step = step
+            SETUP_FILES.look()
 
     def _synchronize(self) -> None:
         """Read the file once, and write the new entries. The checkpoints report the errors of their storage."""

@@ -217,9 +217,11 @@ def _is_interval_off(job: JobState) -> bool:
 
 
 def _rank_orders(job: JobState, round: RoundState) -> RankOrders | None:
-    if not (job.operator.values or job.operator.questions):
+    is_accepted = round.resume.is_accepted
+    if not (job.operator.values or job.operator.questions or is_accepted):
         return None
-    return RankOrders(round.index, job.operator.values, round.orders.question, round.orders.order)
+    orders = round.orders
+    return RankOrders(round.index, job.operator.values, orders.question, orders.order, accepts_resume=is_accepted)
 
 
 def _shared_daemon_orders(job: JobState) -> DaemonOrders:

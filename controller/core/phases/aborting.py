@@ -81,6 +81,7 @@ def close_when_all_left(job: JobState) -> bool:
     write_policy.check_rescue(job)
     standbys.check(job)
     if job.stop.request is not None:
+        resume_checks.note_corruption(job)
         return stopping.end(job)
     if job.closed is not None:
         round_summary.log_running(job)  # it failed before all ranks had entered, so log the previous recovery now

@@ -21,13 +21,16 @@ newest, and the job makes no second one.
 While the loss is not finite, the last good checkpoint stays too, whatever its kind (`divergence.py`). On the local
 tier, it takes the place of the second newest. With `most_recent_k = 1`, the previous durable checkpoint may yet turn
 out to be that one. Its deletion is therefore postponed until the next step's loss is known, or the job ends.
+
+The checkpoint before the latest inexact resume stays in the same way, and nothing is deleted while a resume may yet be
+proven wrong (`policies/results/resume_checks.py`).
 """
 
 from itertools import chain
 
 from ....protocol.checkpoints import SaveId, SaveReport, Tier
 from ..state.job_state import JobState
-from ..state.phase import ENDING
+from ..state.phase import ENDING, IN_THE_FUNCTION
 from ..state.saves import Age, CheckpointRecord, OnTier, TierState
 from . import orders
 from .ownership import inherited
@@ -138,6 +141,9 @@ def drop_superseded(job: JobState, tier: Tier) -> None:
         return  # likewise, evidence of wrong results may still delete a standby checkpoint
     if job.phase in ENDING and job.closed is job.round:
         return  # a late commit of a fallback must not displace the higher step whose quarantine has just been lifted
+    if job.phase in IN_THE_FUNCTION and job.round.resume.may_be_discarded:
+        job.round.resume.has_held_retention = True
+        return
     if tier is Tier.DURABLE:
         surplus = _durable_surplus(job)
         postponed = _postpone_one(job, surplus)
@@ -189,7 +195,7 @@ def drop_postponed(job: JobState) -> bool:
 
 def _durable_surplus(job: JobState) -> list[CheckpointRecord]:
     """Return the superseded checkpoints on the durable tier."""
-    exempt = {*inherited.exempt(job, Tier.DURABLE), job.preventive.before_memory_error}
+    exempt = {*inherited.exempt(job, Tier.DURABLE), job.preventive.before_memory_error, job.resumes.before_inexact}
     present: list[CheckpointRecord] = []
     for record in job.saves.records.values():
         always_stays = record.is_committed and (record.is_kept or job.former_directory(record.save))
@@ -260,7 +266,8 @@ def _local_surplus(job: JobState) -> list[CheckpointRecord]:
     good = _newest_first(job, [record for record in present if record.local_is_good(reachable)])
     last_good = None
     if good:
-        last_good = divergence.last_good(job, good[0].function, Tier.LOCAL)
+        spared = (record for record in good if record.save == job.resumes.before_inexact and not record.durable_is_good)
+        last_good = divergence.last_good(job, good[0].function, Tier.LOCAL) or next(spared, None)
     if tight_tier.may_make_room(job):
         return _surplus_of_tight_tier(job, [record for record in present if record is not last_good], good)
     old_extras = [record for record in _superseded_extras(job, good) if record is not last_good]

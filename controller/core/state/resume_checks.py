@@ -5,8 +5,10 @@ from dataclasses import dataclass, field
 
 import msgspec
 
-from ....protocol.exactness import Exactness, ResumeResult
+from ....protocol.checkpoints import SaveId
+from ....protocol.exactness import Exactness, ResumeResult, SuspectLosses
 from ....protocol.reports.resume_check import STEPS_COMPARED, Comparison, ResumeCheck
+from ....protocol.training import TrainingRecord
 
 
 class RoundResume(msgspec.Struct):
@@ -28,11 +30,22 @@ class RoundResume(msgspec.Struct):
     """The most steps after which a rank's loss has agreed with its record."""
     has_close_loss: bool = False
     """Whether a loss was only close. That clears no doubt, because a lost hook may change the loss by less."""
+    adverse_count: int | None = None
+    """The fewest steps after which a rank has had adverse evidence."""
+    examined: dict[int, set[int]] = {}
+    """By a number of steps, the ranks that have no more evidence to give on that many."""
+    examining: set[int] = set()
+    """The ranks that have announced evidence on a further step."""
+    is_accepted: bool = False
+    """Whether the round trains on in spite of adverse evidence. The ranks that have it wait for this."""
+    has_held_retention: bool = False
+    """Whether retention is due once no evidence is outstanding."""
 
     def note(self, rank: int, check: ResumeCheck) -> None:
         if self.checks.get(rank) == check:
             return
         self.checks[rank] = check
+        self._note_evidence(rank, check)
         if check.is_final:
             self.finished.add(rank)
         if check.comparison in (Comparison.SAME_LOSS, Comparison.CLOSE_LOSS):
@@ -50,6 +63,30 @@ class RoundResume(msgspec.Struct):
         if self.decisive is None or _weight(rank, check) > _weight(*self.decisive):
             self.decisive = rank, check
 
+    def _note_evidence(self, rank: int, check: ResumeCheck) -> None:
+        evidence = check.evidence
+        if evidence.is_final:
+            self.examining.discard(rank)
+        else:
+            self.examining.add(rank)
+        for count in range(1, STEPS_COMPARED + 1):
+            if evidence.is_final or evidence.count >= count:
+                self.examined.setdefault(count, set()).add(rank)
+        if evidence.is_adverse:
+            self.adverse_count = min(evidence.count, self.adverse_count or STEPS_COMPARED)
+        if self.needs_judgment:
+            self.is_open = True
+
+    @property
+    def needs_judgment(self) -> bool:
+        """Whether a rank has adverse evidence, on which the controller has not decided yet."""
+        return self.adverse_count is not None and not self.is_accepted and not self.is_discarded
+
+    @property
+    def may_be_discarded(self) -> bool:
+        """Whether evidence is outstanding that may still prove the resume wrong."""
+        return self.needs_judgment or (bool(self.examining) and self.adverse_count is None)
+
     @property
     def difference(self) -> ResumeCheck | None:
         if self.decisive is None:
@@ -64,6 +101,8 @@ class RoundResume(msgspec.Struct):
 
     def is_complete(self, world_size: int) -> bool:
         """Whether no further report can change the result."""
+        if self.needs_judgment:
+            return len(self.examined[self.adverse_count or 1]) == world_size
         if self.difference is not None and self.difference.count <= 1:
             return len(self.checks) == world_size
         return len(self.finished) == world_size
@@ -87,10 +126,6 @@ class RoundResume(msgspec.Struct):
             return "no rank could compare a batch of the external loader, and other batches give a close loss too"
         return ""
 
-    def refusal(self) -> str:
-        """Return the error of any rank, because one rank's lost state can show in another rank's loss."""
-        return next((check.refusal for _, check in sorted(self.checks.items()) if check.refusal), "")
-
 
 def _weight(rank: int, check: ResumeCheck) -> tuple[int, ...]:
     """Order the reports, whatever their order of arrival. The earliest difference explains the later ones."""
@@ -108,7 +143,16 @@ class JobResumes:
     """This includes the training's earlier jobs."""
     retried: ResumeCheck | None = None
     """The difference for which the job tries new processes, until they have reported."""
-    corrupted_until: int = -1
-    """The last step whose recorded loss may be wrong, because silent data corruption has ended a round."""
+    suspect_losses: SuspectLosses | None = None
+    before_inexact: SaveId | None = None
+    """See `TrainingRecord` for both."""
     is_retry_futile: bool = False
     """Whether new processes have been tried, and have differed too."""
+    has_tried_save: bool = False
+    """Whether the job has gone back to a checkpoint in `save`, and no resume has been verified since."""
+
+    def inherit(self, record: TrainingRecord) -> None:
+        """Continue with what the training's earlier jobs have found."""
+        self.exactness = record.exactness
+        self.suspect_losses = record.suspect_losses
+        self.before_inexact = record.before_inexact and SaveId(*record.before_inexact)

@@ -14,6 +14,7 @@ from perdure.integrations.megatron.checkpoints.megatron_writer.save_files import
 from perdure.integrations.megatron.checkpoints.megatron_writer.save_record import SaveRecord
 from perdure.integrations.megatron.checkpoints.native_format import UNCOMMITTED, unloadable_steps
 from perdure.integrations.megatron.checkpoints.origin import ORIGIN_FILE, Origin
+from perdure.protocol.divergence import Spared
 from perdure.protocol.settings import Settings
 
 OWN, OTHER = Origin({"finetune": True}, layout="1x1"), Origin({"ckpt_step": 2}, layout="1x1")
@@ -110,6 +111,6 @@ def test_bridges_writer_spares_a_kept_checkpoint(tmp_path):
     save = DurableSave(8, str(tmp_path), True, 16, is_for_resume=False, origin=Origin(), guard=None, fire=print)
     files.prepare(save)
     (tmp_path / (TRACKER + UNCOMMITTED)).touch()
-    files.commit(save, tmp_path, SaveRecord(), keep=0, bad_step=None)
+    files.commit(save, tmp_path, SaveRecord(), keep=0, spared=Spared())
     assert steps_in(tmp_path) == [8, 3]
     assert (tmp_path / SUPERSEDED / committed_name(8) / MANIFEST).exists()

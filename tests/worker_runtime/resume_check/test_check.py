@@ -389,7 +389,10 @@ def test_the_hashes_of_further_state_need_no_recorded_step_and_overrule_an_equal
             (Comparison.OTHER_STATE, "scales")
         ]
         trainer.step(4)
-    assert len(trainer.reports) == 1
+    assert [(report.comparison, report.evidence.is_final) for report in trainer.reports] == [
+        (Comparison.OTHER_STATE, False),
+        (Comparison.OTHER_STATE, True),
+    ]
 
 
 def test_each_report_says_why_the_resume_is_unconfirmed(trainer):

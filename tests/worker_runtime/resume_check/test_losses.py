@@ -8,11 +8,11 @@ from pathlib import Path
 import pytest
 import torch
 
-from perdure.protocol.divergence import LossReport
+from perdure.protocol.divergence import LossReport, Spared
 from perdure.protocol.messages.agent_rank import Enter
 from perdure.protocol.settings import Settings
 from perdure.worker_runtime.resume_check.check import RoundCheck
-from perdure.worker_runtime.resume_check.divergence_file import DivergenceFile
+from perdure.worker_runtime.resume_check.divergence_file import DivergenceFile, Findings, own_findings
 from perdure.worker_runtime.resume_check.losses import SKIPPED_STEPS
 from perdure.worker_runtime.resume_check.records import native_id
 
@@ -84,12 +84,13 @@ def test_a_stored_divergence_lasts_until_a_loss_is_finite(rank, tmp_path):
     rank.check.inherit_divergence(STORED.read)
     rank.step = 40
     rank.train(nan)
-    assert file.update([None, rank.check.latest_loss()]) == 12
-    assert file.update([None, None]) == 12
+    silent = Findings(None, None)
+    assert file.update([silent, own_findings()]) == Spared(12)
+    assert file.update([silent, silent]) == Spared(12)
     rank.train(1, nan)
-    assert file.update([rank.check.latest_loss()]) == 43
+    assert file.update([own_findings()]) == Spared(43)
     rank.train(1)
-    assert file.update([rank.check.latest_loss()]) is None
+    assert file.update([own_findings()]) == Spared()
     assert list(tmp_path.iterdir()) == []
 
 
@@ -132,3 +133,10 @@ def test_a_postponed_deletion_follows_a_finite_loss_or_an_orderly_end(rank, loss
         rank.check.freeze()
     rank.check.finish_deletions(lambda max: nullcontext(), 60)
     assert bool(deleted) == is_deleted
+
+
+def test_only_the_latest_inexact_resume_is_stored_and_outlasts_exact_ones(tmp_path):
+    file = DivergenceFile(tmp_path)
+    for step, expected in [(10, 10), (None, 10), (25, 25), (None, 25)]:
+        assert file.update([Findings(None, None), Findings(None, step)]) == Spared(inexact_step=expected)
+    assert DivergenceFile(tmp_path).read_spared().among([10, 20, 30]) == {20}

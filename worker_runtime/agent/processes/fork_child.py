@@ -142,6 +142,8 @@ def main() -> None:
     if request is not None:
         sock.close()
         target = _become(request, imports.made)
+        if setup_files := sys.modules.get("perdure.worker_runtime.resume_check.setup_files"):
+            setup_files.SETUP_FILES.watch()  # as `import perdure` does in a fresh interpreter
         if "PERDURE_OBSERVED" in os.environ:
             importlib.import_module("perdure.worker_runtime.rank.observer.process").start()
         _initialize_cuda(imports.initializations.values())

@@ -30,6 +30,7 @@ from ...collectives.devices import report_gpu
 from ...collectives.method_hooks import after_method, before_method
 from ...collectives.waits import Waits
 from ...cpython.frames import callers
+from ...resume_check.setup_files import SETUP_FILES
 from ...resume_check.source_files import SOURCE_FILES
 from ...shared.beat_page import W_OBSERVED_PID, W_OBSERVED_ROUND, W_USES_NCCL, BeatPage
 from ...shared.threads import is_main_thread
@@ -132,6 +133,7 @@ class ScriptObserver:
 
     def _on_step(self) -> None:
         self._steps.count()
+        SETUP_FILES.is_in_setup = False
         self._note_recovered()
         if not self._steps.is_training:
             report_gpu(self._agent.send)
@@ -227,6 +229,7 @@ def _exclude_from_compile(rules: ModuleType) -> None:
             hooks.__name__.rpartition(".")[0],
             callers.__module__,
             reset_switches.__module__,
+            SETUP_FILES.__module__,
             SOURCE_FILES.__module__,
             *(f"{__package__}.{name}" for name in _NOT_COMPILED),
         ):

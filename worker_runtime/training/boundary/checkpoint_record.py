@@ -20,7 +20,7 @@ import os
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from ....protocol.divergence import last_good_step
+from ....protocol.divergence import NOTHING_SPARED, Spared
 from ....protocol.formats import require_format
 from ....protocol.host.limited_reads import read_limited
 from . import files
@@ -70,12 +70,10 @@ def newest(checkpoints: list[Committed]) -> Committed | None:
     return choose([_as_candidate(checkpoint) for checkpoint in checkpoints]).checkpoint
 
 
-def last_good_paths(checkpoints: list[Committed], bad_step: int | None) -> set[str]:
-    """Return the paths to keep if the loss has not been finite from `bad_step` on."""
-    if bad_step is None:
-        return set()
-    step = last_good_step((checkpoint.step for checkpoint in checkpoints if checkpoint.is_whole), bad_step)
-    return {checkpoint.path for checkpoint in checkpoints if checkpoint.step == step}
+def last_good_paths(checkpoints: list[Committed], spared: Spared) -> set[str]:
+    """Return the paths that retention must keep."""
+    steps = spared.among([checkpoint.step for checkpoint in checkpoints if checkpoint.is_whole])
+    return {checkpoint.path for checkpoint in checkpoints if checkpoint.step in steps}
 
 
 class Record(NativeCheckpointFormat[Committed]):
@@ -241,11 +239,11 @@ class Record(NativeCheckpointFormat[Committed]):
         self.uncommitted = {other: written for other, written in self.uncommitted.items() if os.path.exists(other)}
         self.uncommitted[path] = step
 
-    def commit(self, checkpoint: Committed, *, kept: int | None = None, bad_step: int | None = None) -> None:
+    def commit(self, checkpoint: Committed, *, kept: int | None = None, spared: Spared = NOTHING_SPARED) -> None:
         """List a checkpoint, and store the record.
 
         kept: extra checkpoints that are not among this many newest ones leave the list. None keeps all.
-        bad_step: the step from which the loss has not been finite. The last good checkpoint then stays too.
+        spared: the checkpoints that stay too.
 
         Raises:
             OSError: If the record cannot be stored. The next commit then lists this checkpoint too.
@@ -257,7 +255,7 @@ class Record(NativeCheckpointFormat[Committed]):
         self.unfinished = [path for path in self.unfinished if path != checkpoint.path]
         listed = [entry for entry in self.checkpoints if entry.path != checkpoint.path and os.path.exists(entry.path)]
         listed.append(checkpoint)
-        protected = last_good_paths(listed, bad_step)
+        protected = last_good_paths(listed, spared)
         surplus = [path for path in surplus_of(listed, kept) if path not in protected]
         self.checkpoints = [entry for entry in listed if entry.path not in surplus]
         try:

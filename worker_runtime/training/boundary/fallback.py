@@ -21,17 +21,18 @@ from typing import Any, TypeVar
 
 import torch.distributed as dist
 
+from ....protocol.divergence import NOTHING_SPARED
 from ....protocol.frameworks import RECORD
 from ...rank.round import Round
 from ...resume_check.check import current_check
-from ...resume_check.divergence_file import DivergenceFile
+from ...resume_check.divergence_file import DivergenceFile, own_findings
 from ...resume_check.postponed_deletions import choose_witness
 from ...resume_check.records import native_id
 from ..data.resizing import refuse_unless_allowed
 from ..job_requests import report_checkpoint
 from ..runtime_notes import report_added_checkpoint
 from . import files
-from .checkpoint_record import Committed, Load, Record, newest, surplus_of
+from .checkpoint_record import Committed, Load, Record, last_good_paths, newest, surplus_of
 
 T = TypeVar("T")
 
@@ -47,7 +48,7 @@ class NativeCheckpoints:
     Attributes:
         chosen: The committed checkpoint that this round resumes from.
         listed: The checkpoints in the stored record.
-        bad_step: The step from which the loss has not been finite, as of the latest commit.
+        spared: The checkpoints that retention must keep, as of the latest commit.
         kept: Without `most_recent_k`, how many of the newest checkpoints are kept even if only perdure has asked for
             them. None keeps all.
         paused_in: This attempt's ID if an early end may be only a pause, as at a time limit. Later attempts continue.
@@ -59,7 +60,7 @@ class NativeCheckpoints:
     def __init__(self, round: Round, call: int) -> None:
         self.chosen: Committed | None = None
         self.listed: list[Committed] = []
-        self.bad_step: int | None = None
+        self.spared = NOTHING_SPARED
         self.kept: int | None = None
         self.paused_in: int | None = round.attempt_id
         self.is_requested = False
@@ -264,11 +265,12 @@ class NativeCheckpoints:
         began = self._save_began or time.monotonic()
         self._save_began = None
         current_check().note_checkpoint(native_id(step), "durable")
+        current_check().before_save()  # the step of an optimizer that is not torch's has only been compared now
         nbytes = self._sync_on_all_nodes(Path(path))
-        losses = self._of_all_ranks(current_check().latest_loss())
+        findings = self._of_all_ranks(own_findings())
         witness = None
         if round.settings.most_recent_k == 1 and not has_ended:
-            witness = choose_witness(losses)
+            witness = choose_witness([each.latest_loss for each in findings])
         if round.rank == 0 and not os.path.exists(path):
             round.log(f"the framework has not written {path}, so no restart can resume from step {step}", "warning")
         elif record := self._own_record:
@@ -283,15 +285,16 @@ class NativeCheckpoints:
                 paused_in=self.paused_in,
                 data_layout=self.data_layout,
             )
-            self.bad_step = DivergenceFile(record.path.parent, self._call).update(losses)
+            self.spared = DivergenceFile(record.path.parent, self._call).update(findings)
             self._commit_to(record, checkpoint, began, nbytes, awaits_loss=witness is not None)
         ended = time.monotonic()
         step_s = max(began - self._continued_at, 1e-6) / max(step - self._saved_step, 1)
         interval = math.ceil((ended - began) / SAVING_SHARE / step_s)
         # The broadcast also keeps the other ranks from deleting older checkpoints before the record is written.
-        self._automatic_steps, self.listed, self.bad_step = self._of_first_rank((interval, self.listed, self.bad_step))
+        self._automatic_steps, self.listed, self.spared = self._of_first_rank((interval, self.listed, self.spared))
         if round.rank == witness:
-            for previous in surplus_of(self.listed, 1)[-1:]:
+            kept = last_good_paths(self.listed, self.spared)
+            for previous in set(surplus_of(self.listed, 1)[-1:]) - kept:
                 current_check().delete_after_next_loss(step, partial(files.discard, Path(previous)))
         self.note_saved(step)
         self._continued_at = ended
@@ -311,11 +314,11 @@ class NativeCheckpoints:
     ) -> None:
         """awaits_loss: keep the checkpoint that is the last good one if the next loss is not finite."""
         kept = self._round.settings.most_recent_k or self.kept
-        bad_step = self.bad_step
+        spared = self.spared
         if awaits_loss:
-            bad_step = checkpoint.step + 1
+            spared = spared._replace(bad_step=checkpoint.step + 1)
         try:
-            record.commit(checkpoint, kept=kept, bad_step=bad_step)
+            record.commit(checkpoint, kept=kept, spared=spared)
         except OSError as error:
             self._warn_of_failed_write(record, error)
             return

@@ -21,6 +21,7 @@ from ....protocol.config.given_sections import DEFAULT_LIMITS, has_total_limit
 from ....protocol.patching.patches import ignored
 from ...rank.heartbeats.sampling import LONGEST_S, evaluation_timeout_s
 from ...rank.round import Round, limit_collectives, scope_of
+from ...resume_check.check import current_check
 
 SETUP_FACTOR = 3
 """The set-up of a resume may take this many times as long as an earlier one, or as the default of `setup`."""
@@ -102,6 +103,7 @@ class TrainingPhases:
         return self._during(_Phase.EVALUATION)
 
     def saving(self) -> AbstractContextManager[None]:
+        current_check().before_save()
         return self._during(_Phase.SAVING)
 
     def progress(self) -> None:

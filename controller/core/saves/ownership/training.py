@@ -170,7 +170,7 @@ def identify(job: JobState) -> None:
     state.record = rollback.inherit(job, record, is_copy=scan.is_copy)
     if sibling and is_doubtful:
         inherited.begin(job, sibling)
-    job.resumes.exactness = record.exactness
+    job.resumes.inherit(record)
     if scan.home is not None:
         state.skips = record.skips
     state.home = scan.home

@@ -167,6 +167,16 @@ def fall_back(job: JobState, cause: Fault) -> None:
     quarantine_checkpoint(job, plan, tuple(Tier) if is_last else (plan.tier,), why, cause)
 
 
+def set_aside_after(job: JobState, step: int, cause: Fault) -> None:
+    """Quarantine the round's checkpoint and the others that would win over the one of `step` in `save`."""
+    plan = _plan_of(job)
+    _note_suspicion(job, cause, is_unreadable=False)
+    quarantine_checkpoint(job, plan, tuple(Tier), "its resume was wrong", cause)
+    for record in fallbacks(job, plan.resume.save):
+        if record.step > step or (record.step == step and record.is_untracked):
+            extend(job, plan.resume.save, record, f"it is not in `save` either, and later than step {step}")
+
+
 def skip_unreadable(job: JobState, cause: Fault) -> None:
     """Quarantine the checkpoint that the round could not read, or exclude the nodes that could not read it."""
     plan = _plan_of(job)

@@ -21,6 +21,7 @@ from time import monotonic
 from typing import Any
 
 from .....checkpoint_io.format.names import committed_name
+from .....protocol.divergence import Spared
 from .....protocol.host.paths import is_same_directory
 from .....protocol.patching.patches import Patches, argument
 from .....worker_runtime import Round
@@ -220,6 +221,7 @@ class MegatronSaves:
         )
         if is_for_resume:
             current_check().note_checkpoint(native_id(step), "durable")
+            current_check().before_save()
             self.record.begin(save)
             self._publish_record()
             self._save_step = partial(
@@ -309,7 +311,7 @@ class MegatronSaves:
         most_recent_k = getattr(self._framework.config.checkpoint, "most_recent_k", None)
         keeps_one = save.is_persistent and save.is_for_resume and most_recent_k == 1
         protection = store_divergence(self.root, save.step, keeps_one=keeps_one)
-        failure = save.guard.attempt(partial(self._commit, save, protection.bad_step))
+        failure = save.guard.attempt(partial(self._commit, save, protection.spared))
         if failure is not None:
             self._fail(save, failure)
             return
@@ -327,7 +329,7 @@ class MegatronSaves:
             report()
         save.fire()
 
-    def _commit(self, save: DurableSave, bad_step: int | None) -> None:
+    def _commit(self, save: DurableSave, spared: Spared) -> None:
         if self._round.rank != 0:
             return
         nbytes = 0
@@ -336,7 +338,7 @@ class MegatronSaves:
             keep = self.hooks.keep_counts.get(save.directory, 0)
             if self._is_in_whole_root(save):
                 keep = 1
-            self._files.commit(save, save.root, self.record, keep, bad_step)
+            self._files.commit(save, save.root, self.record, keep, spared)
         if not save.is_for_resume or self.record.is_overtaken(save):
             return
         seconds = monotonic() - save.began

@@ -17,6 +17,7 @@ from .....checkpoint_io.format.extra_files import TRAIN_STATE_TRACKER
 from .....checkpoint_io.format.marks import KEEP
 from .....checkpoint_io.format.names import TRACKER, committed_name
 from .....checkpoint_io.storage.commits.tracker import read_tracker
+from .....protocol.divergence import Spared
 from .....worker_runtime import Round
 from .....worker_runtime.training.boundary.files import is_url
 from .....worker_runtime.training.job_requests import report_unfinished_checkpoint
@@ -165,7 +166,7 @@ class SaveFiles:
             _remove_trackers(root)
         self.follow_tracker()
 
-    def commit(self, save: DurableSave, root: Path, record: SaveRecord, keep: int, bad_step: int | None) -> None:
+    def commit(self, save: DurableSave, root: Path, record: SaveRecord, keep: int, spared: Spared) -> None:
         """Make a checkpoint the one that Megatron loads, as far as `record` allows, and then delete older ones.
 
         keep: how many checkpoints to leave, or 0 for all.
@@ -193,7 +194,7 @@ class SaveFiles:
             old = beyond_most_recent(root, save.step, keep)
             if retention.deleted_step is not None:
                 old.append(root / committed_name(retention.deleted_step))
-            old = without_last_good(list(filterfalse(is_kept, old)), bad_step)
+            old = without_last_good(list(filterfalse(is_kept, old)), spared)
         except OSError as error:  # the new checkpoint is committed all the same
             self._round.log(f"cannot delete the old checkpoints in {root}: {error.strerror}", "warning")
             return

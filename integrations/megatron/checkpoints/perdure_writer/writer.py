@@ -358,7 +358,7 @@ class PerdureWriter:
         protection.delete_later(step, find_old)
         if self._round.rank != 0 or kept <= 0:
             return
-        if old := without_last_good(find_old(), protection.bad_step):
+        if old := without_last_good(find_old(), protection.spared):
             threading.Thread(target=delete_checkpoints, args=(old,)).start()
 
     def _agree(self, commit: _AwaitedCommit) -> _CommitState:

@@ -4,6 +4,7 @@ from unittest.mock import sentinel
 
 import msgspec
 import pytest
+from msgspec.structs import replace
 
 from perdure.controller.core.policies.results.resume_checks import note_corruption
 from perdure.controller.core.state.commands import Log
@@ -14,7 +15,7 @@ from perdure.protocol.control.script_requests import FrameworkCheckpoint, Traini
 from perdure.protocol.exactness import Exactness
 from perdure.protocol.exit_codes import ExitCode
 from perdure.protocol.reports.rescue import RescueOffer
-from perdure.protocol.reports.resume_check import Comparison, ResumeCheck
+from perdure.protocol.reports.resume_check import Comparison, Evidence, ResumeCheck
 from perdure.protocol.training import TrainingRecord
 
 from .....mentions import Mentions
@@ -23,6 +24,12 @@ from ...harness_with_operator import OperatedHarness
 from ...harness_with_saves import DURABLE
 
 LOST_HOOK = {"doubt": "model.hook has changed", "refusal": "register the hook in the set-up"}
+EVIDENCE = {
+    "other_rates": {"other_rate": "0.2 instead of 0.1"},
+    "other_loss": {"is_far": True, "loss": 7.0},
+    "other_random": {"has_other_inputs": True},
+    "other_batch": {"has_other_inputs": True},
+}
 
 
 class Resumed(OperatedHarness):
@@ -34,11 +41,15 @@ class Resumed(OperatedHarness):
         self.published(10)
         self.restart()
 
-    def compare(self, rank, comparison, count=1, *, resumed_step=10, **fields):
+    def compare(self, rank, comparison, count=1, *, resumed_step=10, found=None, **fields):
+        """found: the fields of the evidence, if they are not the usual ones for that comparison."""
         kind = Comparison[comparison.upper()]
         if kind is Comparison.NO_RECORD:
             count = 0
-        fields = {"loss": 2.5, "recorded_loss": 2.5, **fields}
+        evidence = Evidence(resumed_step + count, count, fields.get("is_final", True))
+        if count:
+            evidence = replace(evidence, recorded_loss=2.5 + rank, **EVIDENCE.get(comparison, {}))
+        fields = {"loss": 2.5, "recorded_loss": 2.5, "evidence": replace(evidence, **found or {}), **fields}
         check = ResumeCheck(self.index, resumed_step, kind, resumed_step + count, count, **fields)
         self.report(self.seats[rank], resume_check=check)
 
@@ -92,8 +103,8 @@ def test_a_finished_training_is_not_said_to_continue():
         (("other_loss", "other_random"), "not_exact", "other random numbers on rank 1"),
         (("no_record", "other_loss"), "retried", "on rank 1"),
         (("close_loss", "other_state"), "not_exact", "another state than was saved on rank 1"),
-        (("other_loss", "other_state"), "not_exact", "another state than was saved on rank 1"),
-        (("other_rates", "other_rates"), "not_exact", "learning rates on rank 0"),
+        (("other_loss", "other_state"), "retried", "the loss 7 instead of 2.5"),
+        (("other_rates", "other_rates"), "retried", "0.2 instead of 0.1 on rank 0"),
     ],
 )
 def test_the_reports_of_all_ranks_give_one_line_in_any_order(comparisons, result, words, order):
@@ -295,9 +306,9 @@ def test_a_difference_in_a_failed_round_counts_without_a_retry():
     assert core.results == ["not_exact"]
 
 
-def test_a_refusal_after_a_saved_step_makes_the_training_inexact():
+def test_a_refusal_after_a_frameworks_checkpoint_makes_the_training_inexact():
     core = Resumed()
-    core.published(11)
+    core.do(FrameworkCheckpoint(round=core.index, step=11, seconds=0.1))
     core.compare(0, "other_loss", 2)
     core.compare(1, "same_loss", 2, **LOST_HOOK)
     training = core.orders("n0").training
