@@ -16,6 +16,7 @@ from ...worker_runtime.training.script_group import run_unmodified, watch_script
 from .checkpoints.writer_choice import CheckpointManager, allow_manager
 from .data_files import write_data_files_whole
 from .log_files import guard_event_files
+from .options.command_line import CommandLine
 from .overrides import watch_overrides
 
 __all__ = ["CheckpointManager", "UnsupportedVersion", "enable"]
@@ -55,6 +56,7 @@ def enable() -> None:
 
 def install_when_imported() -> None:
     """Replace `pretrain()` once Megatron is imported. Until that is called, the process does not act as a rank."""
+    CommandLine.note()
     allow_manager()
     watch_script_group()
     watch_rank_reads()

@@ -30,7 +30,6 @@ from ...worker_runtime.training.runtime_notes import (
 from ...worker_runtime.training.script_group import ScriptGroup
 from .protocols import CheckpointOptions, TrainOptions
 from .rehearsal import redirect_in_rehearsal
-from .training_fields import use_jobs_paths
 
 Blocks = Mapping[str, Any]
 """The blocks by their name in Bridge's `ConfigContainer`. A block that the script does not use is None."""
@@ -153,7 +152,6 @@ def adopt_job_settings(blocks: Blocks, round: Round) -> None:
     """Write the job's settings into the fields that Megatron acts on. Raises ValueError if Megatron cannot obey one."""
     settings = round.settings
     checkpoint = blocks["checkpoint"]
-    use_jobs_paths(checkpoint)
     redirect_in_rehearsal(checkpoint)
     # The controller has merged these with the script's values, and has logged the differences.
     for name in ("rerun_mode", "check_for_nan_in_loss", "check_for_spiky_loss", "spiky_loss_factor"):

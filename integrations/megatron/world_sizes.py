@@ -8,6 +8,8 @@ import sys
 from math import gcd, lcm
 from typing import Any
 
+from ...protocol.control.script_requests import GROUP_SIZE
+
 OPTIONAL_INTERNALS = ("_set_moe_expert_tensor_parallel_default",)
 
 
@@ -42,6 +44,12 @@ def allowed_sizes(model: Any, train: Any, validation: Any, ddp: Any, dist: Any) 
     settings = {"world_size_multiple_of": multiple} if multiple > 1 else {}
     # If no size fits, Megatron's own error explains why.
     return settings | ({"world_size_divisor_of": largest} if largest and largest % multiple == 0 else {})
+
+
+def group_size(model: Any) -> dict[str, int]:
+    """Return the entry for `perdure.configure` that shows whether the job has groups which belong on one node."""
+    kinds = ("tensor_model", "context", "expert_model")
+    return {GROUP_SIZE: max(_size(model, f"{kind}_parallel_size") for kind in kinds)}
 
 
 def _size(block: Any, name: str, default: int = 1) -> int:

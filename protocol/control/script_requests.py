@@ -16,11 +16,13 @@ STANDBY_SAVE = "_standby_save"
 """An addition to `OPTIONAL_SAVE`: the framework writes the checkpoints, so `save` gets only untracked ones."""
 STANDBY_ON_REQUEST = "_standby_on_request"
 """An addition to `STANDBY_SAVE`: the job keeps standby checkpoints only if the user has asked for them."""
-TRAINING_FIELDS = "_PERDURE_TRAINING_FIELDS"
-"""An entry of `ScriptSettings.values` for integrations: the JSON of the fields that determine the training.
+MEGATRON_SAVE = "_PERDURE_MEGATRON_SAVE"
+"""An entry of `ScriptSettings.values` for Megatron: the script's `checkpoint.save`.
 
 In each round, a rank has the job's value in a variable of this name.
 """
+GROUP_SIZE = "_group_size"
+"""An entry that Megatron's adapter always sends: the size of the largest tensor-, context- or expert-parallel group."""
 MEGATRON_BLOCKS = "_megatron_blocks"
 """An entry of `ScriptSettings.values` for Megatron: the names of the enabled blocks, separated by spaces."""
 LOADS_PREVIOUS = "_loads_previous"
@@ -37,7 +39,8 @@ MARKS = (
     OPTIONAL_SAVE,
     STANDBY_SAVE,
     STANDBY_ON_REQUEST,
-    TRAINING_FIELDS,
+    MEGATRON_SAVE,
+    GROUP_SIZE,
     MEGATRON_BLOCKS,
     LOADS_PREVIOUS,
     CONTINUES_PREVIOUS,

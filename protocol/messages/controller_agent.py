@@ -557,8 +557,8 @@ class Directive(msgspec.Struct, frozen=True, tag="directive", omit_defaults=True
     """The numbers of ranks and of nodes with which the job's first processes were started."""
     last_worlds: tuple[tuple[int, int, int], ...] = ()
     """See `ScriptState.last_worlds`."""
-    training_fields: str = ""
-    """The job's value of `TRAINING_FIELDS`; empty if the script has sent none."""
+    megatron_save: str = ""
+    """The job's value of `MEGATRON_SAVE`; empty if the script has sent none."""
     has_failed: bool = False
     """A fault has ended `round`, so each node must check its health."""
     has_own_group: bool = False

@@ -10,7 +10,7 @@ import msgspec
 import trio
 from msgspec.structs import replace
 
-from ...protocol.control.script_requests import TRAINING_FIELDS
+from ...protocol.control.script_requests import MEGATRON_SAVE
 from ...protocol.frameworks import DETECTED, OBSERVE
 from ...protocol.log_events.checkpoints import CheckpointsEvent
 from ...protocol.log_events.faults import KillEvent, LingersEvent, StandsEvent, UnkillableEvent
@@ -329,8 +329,8 @@ class RankSupervisor:
         for line in lines:
             self._context.log(line)
         overrides = self.environment.of_rank(enter.local_rank, process.log.error_file)
-        if fields := self._job.directive.training_fields:
-            overrides = {**overrides, TRAINING_FIELDS: fields}
+        if save := self._job.directive.megatron_save:
+            overrides = {**overrides, MEGATRON_SAVE: save}
         secret = store_secret(self._context.link.keys)
         return replace(enter, environ=missing, overrides=overrides, store_secret=secret)
 

@@ -205,7 +205,7 @@ def _with_running_orders(directive: Directive, job: JobState, round: RoundState)
         logs_stacks=round.stall.shown,
         spans=job.script.spans,
         asks_rescuable=round.rescue.is_asked,
-        training_fields=job.script.training_fields,
+        megatron_save=job.script.megatron_save,
     )
 
 

@@ -6,6 +6,7 @@ import msgspec
 
 from ....protocol.config.knobs import Value
 from ....protocol.control.script_requests import (
+    GROUP_SIZE,
     RESIZABLE,
     CommandLimits,
     FrameworkSave,
@@ -33,8 +34,8 @@ class ScriptState(msgspec.Struct):
     """The first resilient function whose settings a process may still send before it calls that function."""
     seen: list[dict[str, Value]] = []
     """The last few different settings that processes have sent before a resilient function."""
-    training_fields: str = ""
-    """The JSON of the fields that determine the training, if an integration has sent them with `asked`."""
+    megatron_save: str = ""
+    """The `checkpoint.save` that Megatron's adapter has sent with `asked`."""
     first_world: tuple[int, int] | None = None
     """The numbers of ranks and of nodes with which the first processes were started."""
     last_worlds: tuple[tuple[int, int, int], ...] = ()
@@ -101,6 +102,11 @@ class ScriptState(msgspec.Struct):
     """Whether hot spares stay in the latest completed function; see `SpareMode.WAITS`."""
     has_exited: bool = False
     """Whether all ranks have left that function by `sys.exit`."""
+
+    @property
+    def is_megatron(self) -> bool:
+        """Whether Megatron's adapter has sent the settings."""
+        return GROUP_SIZE in self.asked
 
     @property
     def resizing_feature(self) -> str:

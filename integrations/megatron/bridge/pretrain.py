@@ -27,6 +27,7 @@ from ..after_step import AfterStep
 from ..autograd_graphs import RoundGraphs
 from ..baselines import ConfigBaseline
 from ..blend_cache import watch_blend
+from ..checkpoints.job_save import JobSave, use_jobs_paths
 from ..checkpoints.megatron_writer.save_workers import kill_workers, tracking_workers
 from ..checkpoints.origin import current_split, is_evaluation
 from ..checkpoints.resume.external_loader import follow_external_loader
@@ -36,6 +37,8 @@ from ..data_order import BUILD_LOADERS, Loaded, check_data_order, first_world_si
 from ..end_of_data import watch_end_of_data
 from ..features import log_features
 from ..log_files import guard_progress_log
+from ..options.built import BuiltOptions
+from ..options.kept import KEPT_OPTIONS
 from ..overrides import complete_overrides
 from ..progress import EVAL_HOOKS, SAVE_HOOKS, SIGNAL_HANDLER, LoopProgress, refuse_nesting
 from ..protocols import BridgeGlobals, Config
@@ -51,8 +54,7 @@ from ..settings import (
 )
 from ..skips import skip_steps
 from ..tested_versions import BRIDGES
-from ..training_fields import FIELDS, TrainingFields, use_jobs_paths
-from ..world_sizes import allowed_sizes
+from ..world_sizes import allowed_sizes, group_size
 from .checkpointing import CHECKPOINT_INTERNALS, Bridge, checkpoints_of
 from .energon import is_at_beginning
 from .warm_up import warm_up_stages
@@ -151,15 +153,16 @@ def _run_resiliently(
     given = call.arguments
     state = latest = given["state"]
     config = state.cfg
+    first_size = first_world_size()
     use_jobs_paths(config.checkpoint)
+    options = BuiltOptions({"": config}, config.checkpoint, first_size)
+    KEPT_OPTIONS.put_back(options)
     blocks = {name: getattr(config, name, None) for name in BLOCKS}
     sizes = allowed_sizes(*(getattr(config, name, None) for name in ("model", "train", "validation", "ddp", "dist")))
     call_checkpoints = checkpoints_of(config, given.get("callback_manager"))
-    fields = TrainingFields({name: getattr(config, name, None) for name in FIELDS}, config.checkpoint.save)
-    configure(
-        script_settings(blocks) | peer_wait(config.dist) | sizes | call_checkpoints.settings() | fields.settings()
-    )
-    first_size = first_world_size()
+    save = JobSave(config.checkpoint.save)
+    settings = script_settings(blocks) | peer_wait(config.dist) | sizes | group_size(config.model)
+    configure(settings | call_checkpoints.settings() | save.settings())
     baseline = ConfigBaseline(config)
 
     def forget_round() -> None:
@@ -172,14 +175,16 @@ def _run_resiliently(
 
     def pretrain(round: Round) -> None:
         nonlocal latest
-        fields.check(round)
-        adopt_job_settings(blocks, round)
+        save.compare(round)
         _warn_of_overruled_variables(config, round)
         latest = type(state)()
         callbacks = _callbacks_before(given.get("callback_manager"))
         progress = LoopProgress(round, lambda: latest.train_state.step, uses_sections=is_enabled(blocks, "ft"))
         with progress, Patches() as patches:
             progress.relax_setup(config.dist)
+            use_jobs_paths(config.checkpoint)
+            KEPT_OPTIONS.settle(options, round)
+            adopt_job_settings(blocks, round)
             _follow_loop(patches, progress, callbacks)
             for event in ("on_train_step_start", "on_train_end"):
                 callbacks.register(event, functools.partial(log_speed_reports, round, blocks["nvrx_straggler"]))
@@ -222,6 +227,7 @@ def _run_resiliently(
         in_rounds(pretrain, blocks, [forget_round, RoundGraphs().release])
     finally:
         kill_workers(getattr(latest, "async_calls_queue", None))
+        KEPT_OPTIONS.end_call(options)
 
 
 def _skip_steps(

@@ -31,10 +31,10 @@ from ....worker_runtime.training.runtime_notes import cycle_of, report_last_step
 from ..commands import OWN_ROLLBACK, declare_limits
 from ..protocols import CheckpointOptions, TrainContext
 from ..settings import has_automatic_local_interval, warn_of_failing_resumes, warn_once
-from ..training_fields import jobs_path
 from .fp8_pickles import ALLOW_PICKLES, is_refused_by_user
 from .fp8_state import has_delayed_scaling, has_unloadable_experts
 from .framework import Framework
+from .job_save import jobs_path
 from .megatron_writer.guarded_saves import MegatronSaves
 from .megatron_writer.whole_checkpoint import WholeCheckpoint, can_keep_whole
 from .origin import is_evaluation, omitted_state

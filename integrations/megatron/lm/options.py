@@ -4,13 +4,18 @@ Megatron-LM is moving its options from flat arguments into blocks like Bridge's.
 version reads some options from one and some from the other.
 """
 
+from argparse import ArgumentParser
+from functools import cache
 from importlib import import_module
 from types import SimpleNamespace
 from typing import Any, cast
 
+from ..options.built import BuiltOptions
+from ..options.selection import ARGUMENTS, OTHER_GROUPS
 from ..protocols import Config
 
 TRAINING = "megatron.training"
+OPTIONAL_INTERNALS = ("_action_groups", "_group_actions")  # of argparse
 NEGATED = ("load_optim", "load_rng", "save_optim", "save_rng")
 """The fields whose arguments have the prefix `no_`."""
 RENAMED = {"check_for_nan_in_loss": "check_for_nan_in_loss_and_grad"}
@@ -54,6 +59,20 @@ def as_bridge_config(args: object, container: object) -> Config:
     blocks["ft"] = getattr(container, "fault_tolerance", None)
     views = {name: MegatronOptions(args, block) for name, block in blocks.items()}
     return cast(Config, SimpleNamespace(peft=None, **views))
+
+
+def built_options(args: Any, container: object) -> BuiltOptions:
+    """Return the options that the job keeps. args: validated, so that the values derived there are put back too."""
+    roots = {f"{ARGUMENTS}.": args, "": container}
+    return BuiltOptions(roots, as_bridge_config(args, container).checkpoint, args.world_size, _other_arguments())
+
+
+@cache
+def _other_arguments() -> frozenset[str]:
+    """Return the names of the arguments for logs, checkpoints, restarts and the like."""
+    parser = import_module(f"{TRAINING}.arguments").add_megatron_arguments(ArgumentParser())
+    groups = (group for group in parser._action_groups if OTHER_GROUPS.search(group.title or ""))
+    return frozenset(action.dest for group in groups for action in group._group_actions)
 
 
 def global_variable(name: str) -> Any:

@@ -14,6 +14,7 @@ other patches last for one round.
 
 import functools
 import os
+import re
 import sys
 from collections.abc import Callable, Generator
 from contextlib import contextmanager
@@ -33,6 +34,7 @@ from ..autograd_graphs import RoundGraphs
 from ..baselines import ConfigBaseline, GlobalsBaseline
 from ..blend_cache import watch_blend
 from ..checkpoints.collectives import from_rank_zero
+from ..checkpoints.job_save import ConfigurationMismatch, JobSave, use_jobs_paths
 from ..checkpoints.megatron_writer.save_workers import kill_workers, schedule_async_save, tracking_workers
 from ..checkpoints.origin import BatchSplit, current_split, split_of
 from ..checkpoints.resume.external_loader import follow_external_loader
@@ -43,16 +45,17 @@ from ..data_order import BUILD_LOADERS, Loaded, check_data_order, first_world_si
 from ..end_of_data import watch_end_of_data
 from ..features import log_features
 from ..log_files import guard_progress_log
+from ..options.built import BuiltOptions
+from ..options.kept import KEPT_OPTIONS
 from ..progress import EVAL_HOOKS, SAVE_HOOKS, SIGNAL_HANDLER, STEP_HOOKS, LoopProgress, refuse_nesting
 from ..protocols import Config
 from ..reruns import RERUNS, install_reruns
 from ..settings import Blocks, adopt_job_settings, first_start_time, in_rounds, is_enabled, peer_wait, script_settings
 from ..skips import skip_steps
 from ..tested_versions import MEGATRON_LMS
-from ..training_fields import FIELDS, TrainingFields, use_jobs_paths
-from ..world_sizes import allowed_sizes
+from ..world_sizes import allowed_sizes, group_size
 from .checkpointing import CHECKPOINT_INTERNALS, MegatronLM, checkpoints_of, is_frozen
-from .options import TRAINING, as_bridge_config, global_variable
+from .options import TRAINING, as_bridge_config, built_options, global_variable
 from .steps import finished_steps, last_step
 
 HOOKS = (*STEP_HOOKS, *EVAL_HOOKS, *SAVE_HOOKS)
@@ -68,8 +71,9 @@ MEGATRON_LM = Internals(
             SAVE_NOW,
             BUILD_LOADERS,
         ),
+        f"{TRAINING}.arguments": ("add_megatron_arguments",),
         f"{TRAINING}.checkpointing": ("check_checkpoint_args(checkpoint_args)",),
-        f"{TRAINING}.global_vars": ("_GLOBAL_ARGS", "_GLOBAL_SIGNAL_HANDLER", "_GLOBAL_TIMERS"),
+        f"{TRAINING}.global_vars": ("_GLOBAL_ARGS", "_GLOBAL_SIGNAL_HANDLER", "_GLOBAL_TIMERS", "set_global_variables"),
         f"{TRAINING}.async_utils": ("_async_calls_queue",),
         f"{TRAINING}.ft_integration": HOOKS,
         f"{TRAINING}.dist_signal_handler": SIGNAL_HANDLER,
@@ -80,6 +84,8 @@ REQUIRED = (MEGATRON_LM, CHECKPOINT_INTERNALS, RERUNS)
 """All that a round may require, depending on the options."""
 OPTIONAL_INTERNALS = ("_GLOBAL_TRAIN_STATE", "_TRAIN_START_TIME")
 EVERYWHERE = ("megatron", "__main__")
+SERVED_EARLY = re.compile(r"^args\..*(batch_size|data_parallel_size|tokenizer|vocab)")
+"""The options from which `set_global_variables` builds objects."""
 LOADER_REMEDY = (
     "make the dataset provider skip get_train_state().consumed_train_samples, or get_args().consumed_train_samples "
     "before Megatron-LM 0.21"
@@ -96,9 +102,23 @@ def install() -> None:
     if hasattr(training := sys.modules.get(f"{TRAINING}.training"), "pretrain"):
         watch_graphs()
         PERMANENT.wrap(training, "pretrain", _run_resiliently, also_in=EVERYWHERE)
+        PERMANENT.when_imported(f"{TRAINING}.global_vars", _watch_global_variables)
         PERMANENT.when_imported(f"{TRAINING}.inprocess_restart", _remove_wrapper)
     elif hasattr(sys.modules[TRAINING], "pretrain"):
         PERMANENT.before(sys.modules[TRAINING], "pretrain", MEGATRON_LM.require)  # a job of Bridge never calls it
+
+
+def _watch_global_variables(module: object) -> None:
+    if hasattr(module, "set_global_variables"):
+        PERMANENT.wrap(module, "set_global_variables", _put_back_early, also_in=EVERYWHERE)
+
+
+def _put_back_early(original: Callable[..., None], /, *args: Any, **kwargs: Any) -> None:
+    """Put back the job's options before Megatron-LM builds its calculator of microbatches and its tokenizer."""
+    arguments = Call(original, list(args), kwargs).get(0, "args")
+    if current_run() is None and hasattr(arguments, "world_size"):
+        KEPT_OPTIONS.put_back(built_options(arguments, None))
+    original(*args, **kwargs)
 
 
 def _remove_wrapper(module: object) -> None:
@@ -128,6 +148,7 @@ def _run_resiliently(original: Callable[..., None], *args: Any, **kwargs: Any) -
     finally:
         _forget_saves()
         call.adopt_rank_variable()
+        KEPT_OPTIONS.end_call(call.options)
 
 
 class _Pretraining:
@@ -136,6 +157,7 @@ class _Pretraining:
     Attributes:
         settings: The argument for `perdure.configure`.
         blocks: The script's configuration.
+        options: The options that the job keeps. None if `pretrain()` parses the command line.
     """
 
     def __init__(self, original: Callable[..., None], call: BoundArguments) -> None:
@@ -154,12 +176,16 @@ class _Pretraining:
         arguments = self._parsed or _module("arguments").parse_args(ignore_unknown_args=True)
         config = as_bridge_config(arguments, self._container)
         use_jobs_paths(config.checkpoint)
+        self.options: BuiltOptions | None = None
+        if self._parsed is not None:
+            self.options = built_options(self._parsed, self._container)
+            KEPT_OPTIONS.put_back(self.options)
         blocks = _blocks(arguments, config)
         self.blocks = blocks
         self._first_size = first_world_size()
-        self._fields = TrainingFields({name: getattr(config, name) for name in FIELDS}, config.checkpoint.save)
-        self.settings = script_settings(blocks) | self._fields.settings() | self._size_settings(arguments)
-        self.settings |= peer_wait(config.dist)
+        self._save = JobSave(config.checkpoint.save)
+        self.settings = script_settings(blocks) | self._save.settings() | self._size_settings(arguments)
+        self.settings |= peer_wait(config.dist) | group_size(config.model)
         self._call_checkpoints: CallCheckpoints | None = None
         if not is_frozen(config):
             self._call_checkpoints = checkpoints_of(config, self._container, given, self._callbacks)
@@ -180,7 +206,7 @@ class _Pretraining:
             original(args, *more, **kwargs)
 
         self._restore()  # `resets.py` has cleared the arguments and the configuration
-        self._fields.check(round)
+        self._save.compare(round)
         call = BoundArguments(self._call.signature, self._call.arguments.copy())
         callbacks = None
         if self._callbacks is not None:
@@ -217,8 +243,10 @@ class _Pretraining:
         config = as_bridge_config(args, self._container)
         blocks = _blocks(args, config)
         was_async = config.checkpoint.async_save
-        adopt_job_settings(blocks, round)
         progress.relax_setup(config.dist)
+        use_jobs_paths(config.checkpoint)
+        _settle_options(self.options or built_options(args, self._container), round)
+        adopt_job_settings(blocks, round)
         handler = _module("dist_signal_handler").DistributedSignalHandler
         progress.connect(patches, _module("ft_integration"), (*HOOKS, "shutdown"), handler)
         if getattr(config.train, "step_batch_size_schedule", None):
@@ -249,6 +277,17 @@ class _Pretraining:
         watch_end_of_data(patches, _module("training"), megatron)
         loaded = _follow_load(patches, config, checkpoints)
         check_data_order(patches, _module("training"), round, config, self._first_size, loaded)
+
+
+def _settle_options(options: BuiltOptions, round: Round) -> None:
+    """Give this rank the job's options. Raises ConfigurationMismatch if Megatron-LM has already used another value."""
+    KEPT_OPTIONS.settle(options, round)
+    has_set_globals = global_variable("_GLOBAL_TIMERS") is not None
+    if has_set_globals and (names := list(filter(SERVED_EARLY.search, options.replaced))):
+        raise ConfigurationMismatch(
+            f"the script of rank {round.rank} has set Megatron-LM up with another {', '.join(names)} than the job "
+            "began with. Undo the edit, or launch the job again to apply it"
+        )
 
 
 def _blocks(args: Any, config: Config) -> Blocks:

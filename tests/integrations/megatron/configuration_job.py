@@ -43,8 +43,10 @@ def upgrade_bridge(addition):
 
 class Batches(Callback):
     def on_train_start(self, context):
+        config = context.state.cfg
+        facts = {"word": "batch", "size": config.train.global_batch_size, "rate": config.optimizer.lr}
         with open("reports.jsonl", "a") as file:
-            file.write(json.dumps({"word": "batch", "size": context.state.cfg.train.global_batch_size}) + "\n")
+            file.write(json.dumps(facts) + "\n")
 
 
 if __name__ == "__main__":

@@ -23,22 +23,23 @@ def ended(job, code):
     return job
 
 
-def test_replacements_build_the_first_configuration_and_an_edited_one_is_refused(pretrain):
+def test_replacements_build_the_first_configuration_and_an_edit_is_undone(pretrain):
     """The job has a hot spare by its script's choice, and a Bridge that differs only in its version number."""
     restart = {"enabled": True, "granularity": "rank", "active_world_size": 1}
-    faults = ("kill:0:1", "kill:0:2", "hold:0:5", "kill:0:6:always")
+    faults = ("kill:0:1", "kill:0:2", "hold:0:4", "kill:0:5", "kill:0:6")
     checkpoint = BLOCKING | {"save_interval": 1}
     given = options("dp", faults, train=FEW_STEPS, inprocess_restart=restart, checkpoint=checkpoint)
     job = pretrain(given | {"batch_per_rank": 2, "new_bridge": "nothing"}, script=SCRIPT)
-    job.wait_for((job.home / "hold:0:5").exists, "step 5", DEADLINE_S)
+    job.wait_for((job.home / "hold:0:4").exists, "step 4", DEADLINE_S)
     assert len({report["pid"] for report in reports(job, "begin")}) == 3
 
     edit = job.home / "edit"
     edit.write_text(json.dumps({"optimizer": {"lr": 0.5}}))
     edit.rename(job.home / "edited.json")
-    (job.home / "release:5").touch()
-    ended(job, ExitCode.STATE_MISMATCH)
-    assert "optimizer.lr = 0.5 instead of 0.0003" in job.reason()
+    (job.home / "release:4").touch()
+    ended(job, 0)
+    assert lines(job, "optimizer.lr = 0.5 instead of 0.0003")
+    assert {report["rate"] for report in reports(job, "batch")} == {0.0003}
     assert {report["size"] for report in reports(job, "batch")} == {4}
     assert not lines(job, "Bridge writes the checkpoints itself")
     assert (job.home / "checkpoints/iter_0000005/manifest.json").exists()

@@ -85,7 +85,7 @@ def replace_processes(job: JobState) -> bool:
         job.script.open_function = 0
         if job.script.has_own_group:
             job.script.awaits_settings = True
-            job.script.training_fields = ""
+            job.script.megatron_save = ""
         edited_code.note_reload(job)
         editions.note_reload(job)
     recovery.renewed_after = job.round.index

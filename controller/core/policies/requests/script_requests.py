@@ -31,10 +31,10 @@ from .....protocol.config.rules import (
 )
 from .....protocol.control.script_requests import (
     MEGATRON_BLOCKS,
+    MEGATRON_SAVE,
     OPTIONAL_SAVE,
     STANDBY_ON_REQUEST,
     STANDBY_SAVE,
-    TRAINING_FIELDS,
 )
 from .....protocol.exit_codes import ExitCode
 from .....protocol.log_events.job import PlannedEvent, SettingsEvent
@@ -61,7 +61,7 @@ def on_settings(job: JobState, event: ScriptConfigured) -> None:
     if job.phase in ENDING:
         return
     values = dict(event.values)
-    fields = str(values.pop(TRAINING_FIELDS, ""))
+    megatron_save = str(values.pop(MEGATRON_SAVE, ""))
     if event.function is not None:
         is_new = values not in script.seen
         if is_new:
@@ -73,8 +73,8 @@ def on_settings(job: JobState, event: ScriptConfigured) -> None:
         script.open_function = event.function
     elif job.phase is JobPhase.RELEASED:  # the ranks have the last function's result, which a hot spare lacks
         script.open_function = job.completed + 1
-    if fields != script.training_fields:
-        script.training_fields = fields
+    if megatron_save != script.megatron_save:
+        script.megatron_save = megatron_save
         job.touch_all()
     if values != script.asked:
         script.asked = values

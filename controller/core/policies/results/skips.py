@@ -61,7 +61,7 @@ def warn_without_megatron(job: JobState) -> bool:
     if job.round.times.entered is None or job.round.is_unmodified_script:  # which may yet call `pretrain()`
         return False
     job.script.has_checked_skips = True
-    if not job.script.training_fields:
+    if not job.script.is_megatron:
         job.log(SettingsEvent("skip_bad_batches has no effect, because only Megatron can skip a step", level="warning"))
     return False
 

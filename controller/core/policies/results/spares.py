@@ -6,18 +6,15 @@ groups stay on one node. Otherwise only the suspect leaves, because a slower job
 The suspect's neighbours are healthy. So they return if no other spare is left, or if the job would otherwise end.
 """
 
-import json
 from collections.abc import Sequence
 
+from .....protocol.control.script_requests import GROUP_SIZE
 from .....protocol.host.grouping import grouped
 from .....protocol.log_events.faults import SuspectEvent
 from ...state import wording
 from ...state.job_state import JobState
 from ...state.roster import LeftOut, SlotRecord
 from ..placement.segments import keeps_segments
-
-GROUP_SIZES = ("tensor_model_parallel_size", "context_parallel_size", "expert_model_parallel_size")
-"""Megatron's groups that communicate in every layer."""
 
 
 def can_replace(job: JobState, suspects: Sequence[SlotRecord], reserves: Sequence[SlotRecord]) -> bool:
@@ -51,7 +48,7 @@ def leave_out(job: JobState, suspects: Sequence[SlotRecord]) -> list[SlotRecord]
         whole = {mate: there for there in by_node.values() for mate in job.excluded_with(there[0])}
         if _suffice(job, list(whole), reserves):
             reasons = whole
-        elif not job.script.training_fields or has_groups(job):
+        elif not job.script.is_megatron or has_groups(job):
             _warn_of_splits(job, by_node, reserves)
     for record, causes in reasons.items():
         if record in causes:
@@ -65,9 +62,8 @@ def leave_out(job: JobState, suspects: Sequence[SlotRecord]) -> list[SlotRecord]
 
 
 def has_groups(job: JobState) -> bool:
-    """Whether the job is known to have such groups. Only Megatron's adapter reports the parallel sizes."""
-    fields: dict[str, str] = json.loads(job.script.training_fields or "{}")
-    return any(fields.get(f"model.{name}", "1") != "1" for name in GROUP_SIZES)
+    """Whether the job has groups that communicate in every layer. Only Megatron's adapter reports them."""
+    return job.script.asked.get(GROUP_SIZE, 1) != 1
 
 
 def _warn_of_splits(job: JobState, by_node: dict[str, list[SlotRecord]], reserves: Sequence[SlotRecord]) -> None:

@@ -131,7 +131,7 @@ def advice_for_assert(job: JobState, blame: RootCause) -> str:
 def advise_reruns_once(job: JobState, blame: RootCause) -> None:
     """Apply rule 4. Only perdure's adapter for Megatron can repeat the step on a hot spare."""
     script = job.script
-    has_adapter = bool(script.training_fields) or script.skip_options is not None
+    has_adapter = script.is_megatron or script.skip_options is not None
     if script.has_advised_reruns or not has_adapter or not is_rejected_by_megatron(blame.cause.fault.message):
         return
     script.has_advised_reruns = True

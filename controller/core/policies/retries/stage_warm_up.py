@@ -32,7 +32,7 @@ def decline_without_megatron(job: JobState) -> bool:
     if job.round.times.entered is None or job.round.is_unmodified_script:  # which may yet call `pretrain()`
         return False
     job.parts.has_checked_warm_up = True
-    if not job.script.training_fields:
+    if not job.script.is_megatron:
         on_declined(job, WarmUpDeclined("it needs Megatron Bridge"))
     return False
 

@@ -15,7 +15,7 @@ from .. import retention
 
 def is_default(job: JobState) -> bool:
     """Whether the checkpoints that the ranks save at present are untracked."""
-    return _is_megatron(job) and job.command_limits.saves_itself
+    return job.script.is_megatron and job.command_limits.saves_itself
 
 
 def frameworks_step(job: JobState) -> int | None:
@@ -26,10 +26,6 @@ def frameworks_step(job: JobState) -> int | None:
     return None
 
 
-def _is_megatron(job: JobState) -> bool:
-    return bool(job.script.training_fields)
-
-
 def mark(job: JobState, record: CheckpointRecord, report: SaveReport) -> None:
     """Decide whether a checkpoint is untracked, given the first report on it."""
     if report.is_untracked:
@@ -38,7 +34,7 @@ def mark(job: JobState, record: CheckpointRecord, report: SaveReport) -> None:
     elif record.ours:
         record.is_untracked = is_default(job)
     elif report.tier is Tier.LOCAL:  # nothing shows which writer the earlier job had
-        record.is_untracked = _is_megatron(job)
+        record.is_untracked = job.script.is_megatron
     record.set_aside = record.is_untracked
 
 

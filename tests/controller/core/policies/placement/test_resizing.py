@@ -5,7 +5,7 @@ import pytest
 
 from perdure.controller.core.state.events import ScriptConfigured
 from perdure.controller.core.state.phase import JobPhase
-from perdure.protocol.control.script_requests import TRAINING_FIELDS, FrameworkCheckpoint
+from perdure.protocol.control.script_requests import GROUP_SIZE, FrameworkCheckpoint
 from perdure.protocol.exit_codes import ExitCode
 from perdure.protocol.faults import WORLD_SIZE_MISMATCH
 from perdure.protocol.messages.controller_agent import SlotPhase, SlotState
@@ -105,7 +105,7 @@ def test_a_refusal_never_leads_to_a_size_that_the_global_batch_rules_out():
 
 def test_a_further_function_may_refuse_what_an_elastic_job_has_allowed():
     core = forming(min_world_size=2)
-    core.do(ScriptConfigured({TRAINING_FIELDS: "{}"}))
+    core.do(ScriptConfigured({GROUP_SIZE: 1}))
     start(core)
     assert core.order("n0").is_elastic
     core.returns(*core.seats)

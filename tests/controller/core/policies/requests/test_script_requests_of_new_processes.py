@@ -2,14 +2,14 @@
 
 from perdure.controller.core.state.events import Opened, ScriptConfigured
 from perdure.controller.core.state.script import ScriptState
-from perdure.protocol.control.script_requests import TRAINING_FIELDS
+from perdure.protocol.control.script_requests import MEGATRON_SAVE
 from perdure.protocol.settings import Settings
 
 from ..forming_job import forming, start
 
 
 def configure(core, soft_timeout, function=0):
-    values = {"soft_timeout": soft_timeout, TRAINING_FIELDS: f"fields {soft_timeout:g}"}
+    values = {"soft_timeout": soft_timeout, MEGATRON_SAVE: f"/run-{soft_timeout:g}"}
     core.do(ScriptConfigured(values, function=function))
 
 
@@ -23,7 +23,7 @@ def test_a_new_process_changes_nothing_and_is_reported_once_also_after_a_failove
     for soft_timeout in (7.0, 5.0, 9.0, 9.0):
         configure(core, soft_timeout)
     assert core.order("n0").from_script["soft_timeout"] == 5
-    assert core.order("n0").training_fields == "fields 5"
+    assert core.order("n0").megatron_save == "/run-5"
     [line] = [line for line in core.logged("settings") if "new process" in line]
     assert "soft_timeout = 9 s instead of 5 s" in line
 

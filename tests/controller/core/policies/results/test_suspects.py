@@ -1,6 +1,5 @@
 """Which ranks of a pipeline are suspected of a rejected result, and which slots leave for it."""
 
-import json
 from itertools import permutations
 
 import pytest
@@ -8,6 +7,7 @@ from msgspec.structs import replace
 
 from perdure.controller.core.phases.unreliable_devices import COLLECT_S
 from perdure.controller.core.state.events import Tick
+from perdure.protocol.control.script_requests import GROUP_SIZE
 from perdure.protocol.reports.checked_step import ORIGIN, CheckedStep, Rejection, StageRole
 
 from .....mentions import Mentions
@@ -136,14 +136,14 @@ def test_the_node_of_a_faulty_gpu_stays_out_as_a_whole():
     ("layout", "sizes", "spare", "warns"),
     [
         ((2, 2, 1), None, "n2/0", True),
-        ((2, 2, 1), {"model.tensor_model_parallel_size": "2"}, "n2/0", True),
-        ((2, 2, 1), {"model.tensor_model_parallel_size": "1"}, "n2/0", False),
+        ((2, 2, 1), {GROUP_SIZE: 2}, "n2/0", True),
+        ((2, 2, 1), {GROUP_SIZE: 1}, "n2/0", False),
         ((2, 3), None, "n1/2", False),
     ],
 )
 def test_without_a_spare_node_one_rank_moves_with_a_warning_if_that_splits_a_group(layout, sizes, spare, warns):
     core = job(layout, NODES)
-    core.state.script.training_fields = json.dumps(sizes) if sizes else ""
+    core.state.script.asked = sizes or {}
     reject(core, "n1/1")
     assert core.seats == ["n0/0", "n0/1", "n1/0", spare]
     assert (Mentions("only rank 3", "splits") in core.logged("suspect")) == warns

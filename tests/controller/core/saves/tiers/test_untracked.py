@@ -7,10 +7,10 @@ from perdure.controller.core.state.events import DirectoriesUnwritable, Inventor
 from perdure.controller.core.state.phase import JobPhase
 from perdure.protocol.checkpoints import SaveEvent, UnusableDirectory
 from perdure.protocol.control.script_requests import (
+    GROUP_SIZE,
     OPTIONAL_SAVE,
     STANDBY_ON_REQUEST,
     STANDBY_SAVE,
-    TRAINING_FIELDS,
     CommandLimits,
     FrameworkCheckpoint,
 )
@@ -21,7 +21,7 @@ from ...harness_with_saves import DURABLE, SavingHarness
 from ...policies.forming_job import forming, start
 from ..after_fault.test_standbys import write
 
-OFFER = {OPTIONAL_SAVE: True, STANDBY_SAVE: True, TRAINING_FIELDS: "{}", "save": "/own"}
+OFFER = {OPTIONAL_SAVE: True, STANDBY_SAVE: True, GROUP_SIZE: 1, "save": "/own"}
 
 
 @pytest.mark.parametrize(
