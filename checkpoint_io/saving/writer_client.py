@@ -7,8 +7,9 @@ Rules:
 - After a fault, the release of a pending shard's buffer is withheld until the next round has restored its state.
 - A staging buffer is released only when the process reports that, or has exited. A killed process that is
   stuck in the kernel keeps its buffers, because they must not be overwritten while it may still read them.
-- Every checkpoint gets exactly one outcome per tier: `Written`, or `Failed` with the reason. The death of the process
-  is detected immediately.
+- Every checkpoint gets exactly one outcome per tier: `Written`, or `Failed` with the reason.
+- The death of the process is detected immediately. The next process gets the same orders, for the shards that are
+  still in their staging buffers. A shard that has left its buffer is on the local tier, and the controller copies it.
 - A process that keeps dying without writing anything is restarted with exponential backoff. Checkpoints fail with that
   reason in the meantime.
 - One thread runs all callbacks, in order and without holding a lock. It sleeps until a reply arrives or a deadline
@@ -72,6 +73,8 @@ from ..writer.transfer import OnReport
 Outcome = Written | Failed | Damaged | BufferReleased | Hashed
 """The result of a checkpoint write, or the release of its staging buffer."""
 _AboutSave = DropSave | HashStandby | AssignWriters
+_Layout = tuple[bytes, StagedShard]
+"""An encoded layout, and what follows from it for the readers of a staged shard."""
 
 MODULE = "perdure.checkpoint_io.writer.process"
 
@@ -83,6 +86,8 @@ STOP_LIMIT_S = 7.0
 """How long the process may take to remove partial files at shutdown."""
 FREE_DEATHS = 3
 """After this many consecutive deaths the next start is delayed by FIRST_PAUSE_S, doubling with each further death."""
+MAX_WRITERS = 3
+"""The number of processes that may get one order, because the order itself may be what kills them."""
 FIRST_PAUSE_S = 10.0
 LONGEST_PAUSE_S = 600.0
 LAYOUTS = 4
@@ -102,7 +107,8 @@ class SaveInFlight:
     """A checkpoint that has been sent to a writer process.
 
     Attributes:
-        order: The request without its values, which may be large and have already been sent.
+        order: The request. Its values may be large, so they are dropped with the staging buffer.
+        layout: The layout that the request names, if that is registered.
         due: The monotonic time at which the process is considered stuck.
         left: The tiers whose outcome has yet to be reported to the caller.
         silent: The tiers for which the process has not sent a final result, including those of an abandoned checkpoint.
@@ -111,9 +117,13 @@ class SaveInFlight:
         staged: What the controller needs to know to restore from the staging buffer.
         is_standby: Whether the write has yet to be asked for, so that it has no deadline.
         is_offered: Whether the checkpoint was pending at a fault, so that the controller may rely on its write.
+        is_dropped: Whether the caller has cancelled the checkpoint.
+        is_hashed: Whether the caller has got its checksums.
+        writers: The number of processes that have got the request.
     """
 
     order: WriteSave
+    layout: _Layout | None
     due: float
     left: tuple[Tier, ...]
     silent: set[Tier]
@@ -122,6 +132,9 @@ class SaveInFlight:
     staged: StagedShard | None = None
     is_standby: bool = False
     is_offered: bool = False
+    is_dropped: bool = False
+    is_hashed: bool = False
+    writers: int = 1
 
     def reports(self, writer: int = 0) -> list[SaveReport]:
         """Return the reports that announce the unwritten tiers. writer: the pid of the writer process."""
@@ -135,6 +148,14 @@ class SaveInFlight:
     def awaited(self) -> bool:
         """Whether the caller still waits for an outcome or for the staging buffer."""
         return bool(self.left) or self.reads
+
+    @property
+    def can_repeat(self) -> bool:
+        """Whether another process may write the shard.
+
+        A process releases the buffer before it reports the last tier, so this never rewrites a shard of a commit.
+        """
+        return bool(self.left) and self.reads and not self.is_dropped and self.writers < MAX_WRITERS
 
     def where(self) -> str:
         """Return the directory of the tier that is being written, or was written last."""
@@ -198,14 +219,19 @@ class Child:
         if isinstance(reply, Deadlines):
             self._move_deadlines(reply)
             return None
-        if isinstance(reply, LogLine | Hashed | Damaged):
+        if isinstance(reply, LogLine | Damaged):
             return reply
         flight = self.flights.get(reply.save)
         if flight is None:
             return None
-        if isinstance(reply, BufferReleased):
+        if isinstance(reply, Hashed):
+            # A second comparison would count this rank twice. The answer to the first one goes to this process.
+            is_reported = not flight.is_hashed
+            flight.is_hashed = True
+        elif isinstance(reply, BufferReleased):
             is_reported = flight.reads
             flight.reads = False
+            flight.order = replace(flight.order, values=())
         else:
             # Report a written shard even if its checkpoint was abandoned, because the files exist.
             is_reported = reply.tier in flight.left or (flight.abandoned and isinstance(reply, Written))
@@ -239,9 +265,13 @@ class Child:
         flight = self.flights.get(order.save)
         if flight is not None and (flight.left or isinstance(order, AssignWriters)):
             self.try_send(order)
-            # A standby checkpoint has no deadline, but a dropped one must release its buffer.
-            if flight.is_standby and isinstance(order, DropSave):
-                flight.due = min(flight.due, now + ABANDON_LIMIT_S)
+            if isinstance(order, AssignWriters):
+                flight.order = replace(flight.order, writers=order.writers)
+            elif isinstance(order, DropSave):
+                flight.is_dropped = True
+                # A standby checkpoint has no deadline, but a dropped one must release its buffer.
+                if flight.is_standby:
+                    flight.due = min(flight.due, now + ABANDON_LIMIT_S)
 
     def try_send(self, order: _AboutSave | Abandon | Supersede | OfferShards | DeferFile) -> None:
         with suppress(OSError):  # a dead or stuck process is detected by its pidfd or deadline
@@ -395,8 +425,7 @@ class Writer:
         """Protects the attributes below."""
         self._children: list[Child] = []
         """The processes that have not been reaped. The last one is the current process, unless it is lost."""
-        self._layouts: dict[int, tuple[bytes, StagedShard]] = {}
-        """Each encoded layout, and what follows from it for the readers of a staged shard."""
+        self._layouts: dict[int, _Layout] = {}
         self._buffers: dict[int, tuple[int, int]] = {}
         """For each staging buffer, a descriptor that this object owns and the size in bytes."""
         self._outbox: deque[Outcome | LogLine] = deque()
@@ -459,8 +488,10 @@ class Writer:
         with self._open():
             if any(order.save in child.flights for child in self._children):
                 raise ValueError(f"{order.save} is already being written; save each step at most once per round")
+            layout = self._layouts.get(order.layout)
+            flight = SaveInFlight(order, layout, inf, order.tiers, set(order.tiers), is_standby=order.is_standby)
             try:
-                self._send_order(order)
+                self._send_order(flight)
             except (WriterRefused, OSError, BadWriterPacket) as error:
                 reason = str(error)
                 if isinstance(error, BlockingIOError):
@@ -616,52 +647,53 @@ class Writer:
         self._wake_thread()
         return child
 
-    def _send_order(self, order: WriteSave) -> None:
-        due = inf  # a standby checkpoint has no deadline until its write is asked for
-        if not order.is_standby:
-            due = self._clock() + order.deadline_s + GRACE_S
-        without_values = replace(order, values=())
-        flight = SaveInFlight(without_values, due, order.tiers, set(order.tiers), is_standby=order.is_standby)
-        for is_last_try in (False, True):
+    def _send_order(self, flight: SaveInFlight) -> Child:
+        """Send a checkpoint to the current writer process, and return that process."""
+        if not flight.is_standby:  # that has no deadline until its write is asked for
+            flight.due = self._clock() + flight.order.deadline_s + GRACE_S
+        child = self._current_child()
+        try:
+            self._announce_and_send(flight, child)
+        except ConnectionError:
+            # The process died and the monitor thread has not noticed yet.
+            self._mark_lost(child, "the writer process died", ShardFailure.WRITER_GONE)
             child = self._current_child()
-            try:
-                self._announce_and_send(order, flight, child)
-                break
-            except ConnectionError:
-                # The process died and the monitor thread has not noticed yet.
-                self._mark_lost(child, "the writer process died", ShardFailure.WRITER_GONE)
-                if is_last_try:
-                    raise
-        child.flights[order.save] = flight
+            self._announce_and_send(flight, child)
+        child.flights[flight.order.save] = flight
         # Otherwise the monitor thread wakes in time by itself.
-        if due < self._wakes:
+        if flight.due < self._wakes:
             self._wake_thread()
+        return child
 
-    def _announce_and_send(self, order: WriteSave, flight: SaveInFlight, child: Child) -> None:
-        self._send_prerequisites(child, order.layout, order.buffer_id)
-        flight.staged = self._describe(order, child)
-        if order.is_standby and flight.staged is None:
+    def _announce_and_send(self, flight: SaveInFlight, child: Child) -> None:
+        self._send_prerequisites(child, flight.layout, flight.order.buffer_id)
+        flight.staged = self._describe(flight, child)
+        if flight.is_standby and flight.staged is None:
             raise WriterRefused("it would not outlive its rank")
         if flight.staged is not None:
             for report in flight.reports(child.pid):
                 self._report(report)  # first, so that it cannot follow the writer's result
-        send(child.socket, encode(order))
+        if flight.is_offered:
+            for report in flight.reports():
+                self._report(report)  # the readers need the address of this process
+        send(child.socket, encode(flight.order))
 
-    def _describe(self, order: WriteSave, child: Child) -> StagedShard | None:
+    def _describe(self, flight: SaveInFlight, child: Child) -> StagedShard | None:
         """Return how other ranks can read the staged shard, or None if the process ends with its rank."""
-        if not child.address or order.layout not in self._layouts:
+        if not child.address or flight.layout is None:
             return None
-        _, known = self._layouts[order.layout]
-        has_replicas = known.has_replicas or bool(order.omitted)
-        peers = tuple(sorted({*known.peers, *(rank for _, _, rank in order.omitted)}))
+        _, known = flight.layout
+        omitted = flight.order.omitted
+        has_replicas = known.has_replicas or bool(omitted)
+        peers = tuple(sorted({*known.peers, *(rank for _, _, rank in omitted)}))
         if not self.serves_readers or len(peers) > MAX_PEERS:
             return StagedShard("", (), has_replicas)
         return StagedShard(child.address, peers, has_replicas, nbytes=known.nbytes)
 
-    def _send_prerequisites(self, child: Child, layout: int, buffer_id: int) -> None:
+    def _send_prerequisites(self, child: Child, layout: _Layout | None, buffer_id: int) -> None:
         """Send a checkpoint's layout and staging buffer to the writer process, unless it already has them."""
-        if layout in self._layouts:
-            data, _ = self._layouts[layout]
+        if layout is not None:
+            data, _ = layout
             if data != child.layout:
                 send(child.socket, data)
                 child.layout = data
@@ -764,11 +796,34 @@ class Writer:
         why = f"the writer process died: {how}"
         if child.lost:
             why = f"{child.lost}; {how}"
-        if not self._closed:
-            text = f"checkpoints: {why}; restarting it for the next checkpoint"
-            self._outbox.append(LogLine.of(CheckpointsEvent(text, level="warning")))
         self._mark_lost(child, why, ShardFailure.WRITER_GONE)
+        if not self._closed:
+            sequel = "restarting it for the next checkpoint"
+            if steps := self._repeat_orders(child):
+                sequel = f"a new process takes over the checkpoint of step {', '.join(map(str, steps))}"
+            self._outbox.append(LogLine.of(CheckpointsEvent(f"checkpoints: {why}; {sequel}", level="warning")))
         self._outbox.extend([*child.fail(why), *child.release()])
+
+    def _repeat_orders(self, dead: Child) -> list[int]:
+        """Move the unwritten shards of a dead process to the next one, as far as possible. Return their steps."""
+        steps: list[int] = []
+        for save, flight in list(dead.flights.items()):
+            if not flight.can_repeat:
+                continue
+            flight.writers += 1
+            flight.order = replace(flight.order, answered=tuple(set(flight.order.tiers) - set(flight.left)))
+            try:
+                child = self._send_order(flight)
+            except (WriterRefused, OSError):
+                continue  # the shard fails with the dead process
+            del dead.flights[save]
+            steps.append(save.step)
+            # The write of a standby checkpoint had begun, although its readers may be done.
+            if flight.order.is_standby and not flight.is_standby:
+                child.try_send(OfferShards((*self._held, save)))
+        if steps:
+            self._send_held()
+        return steps
 
     def _check_deadlines(self, child: Child, now: float) -> None:
         if self._closed:

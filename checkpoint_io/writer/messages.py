@@ -100,6 +100,7 @@ class WriteSave(msgspec.Struct, frozen=True, tag="write", omit_defaults=True):
     max_tries: how often the durable write is tried; 0 means until the deadline.
     writers: as in `AssignWriters`, if they are known in advance.
     checksums: the name and checksum of each tensor that the rank has hashed while it copied it.
+    answered: the tiers that an earlier writer process has written or failed before it died.
     """
 
     save: SaveId
@@ -125,6 +126,7 @@ class WriteSave(msgspec.Struct, frozen=True, tag="write", omit_defaults=True):
     has_durable: bool = False
     writers: tuple[int, ...] | None = None
     checksums: tuple[tuple[str, bytes], ...] = ()
+    answered: tuple[Tier, ...] = ()
 
     @property
     def is_periodic(self) -> bool:

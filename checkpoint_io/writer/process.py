@@ -457,7 +457,7 @@ class ShardWriter:
 
     def _do_local(self, task: SaveTask) -> None:
         self._find_replicas(task)
-        if task.order.local_dir is not None:
+        if Tier.LOCAL in task.unanswered:
             error = self._write(task, Tier.LOCAL)
             if error is not None:
                 self._fail(task, Tier.LOCAL, str(error), ShardFailure.of_errno(error.code))

@@ -29,7 +29,7 @@ class SaveTask:
         self.is_superseded = False
         """Whether a newer checkpoint may replace this one while it waits for the durable tier."""
         self.dropped = False
-        self.unanswered = list(order.tiers)
+        self.unanswered = [tier for tier in order.tiers if tier not in order.answered]
         """The tiers whose result has not been sent to the rank."""
         self.copy: Copy | None = None
         """The local file from which the durable tier is written once the staging buffer is released."""

@@ -392,7 +392,7 @@ def test_a_new_round_drops_what_the_last_one_left(tmp_path: Path, ranks: Callabl
     assert [name.name for name in tmp_path.iterdir() if "saving" in name.name] == []
 
 
-def test_a_killed_writer_is_reported_and_replaced(tmp_path: Path, ranks: Callable[..., Rank]) -> None:
+def test_a_killed_writer_costs_no_checkpoint(tmp_path: Path, ranks: Callable[..., Rank]) -> None:
     rank = ranks(tmp_path)
     rank.saved(1, state_of(1))
     pid = rank.writer_pid()
@@ -401,7 +401,7 @@ def test_a_killed_writer_is_reported_and_replaced(tmp_path: Path, ranks: Callabl
     os.kill(pid, signal.SIGKILL)
     assert saving is not None
     assert saving.wait(DEADLINE_S)
-    assert "SIGKILL" in saving.failures[Tier.DURABLE]
+    assert not saving.failures
     rank.saved(3, state_of(3))
     assert rank.writer_pid() != pid
     newest = newest_usable(tmp_path)

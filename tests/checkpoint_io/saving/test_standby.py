@@ -326,6 +326,26 @@ def test_a_frozen_writer_keeps_its_buffers_and_a_dead_one_is_replaced(rank, monk
     assert rank.written() == {5: 5}
 
 
+@pytest.mark.parametrize("is_being_written", [False, True])
+def test_the_next_writer_takes_over_a_standby_checkpoint(rank, is_being_written):
+    rank.saver.pipeline.writer.start()
+    first = rank.writer
+    os.kill(first, signal.SIGSTOP)
+    rank.train(1)
+    if is_being_written:
+        rank.shards.write()
+        rank.saver.pipeline.writer.release_held()
+    replaced = threading.Event()
+    rank.saver.pipeline.writer._log = lambda *_: replaced.set()
+    os.kill(first, signal.SIGKILL)
+    assert replaced.wait(DEADLINE_S)
+    assert rank.staged.writer == rank.writer != first
+    if not is_being_written:
+        assert (rank.kept, rank.written()) == ([1], {})
+        rank.shards.write()
+    assert rank.written() == {1: 1}
+
+
 def test_building_the_state_neither_steps_an_unused_optimizer_nor_draws_random_numbers(rank):
     model = torch.nn.Linear(2, 2)
     optimizer = torch.optim.Adam(model.parameters())

@@ -14,10 +14,11 @@ import pytest
 
 from perdure.checkpoint_io.format.names import local_name, saving_name
 from perdure.checkpoint_io.format.sidecar import digest_of
-from perdure.checkpoint_io.saving.writer_client import FREE_DEATHS
+from perdure.checkpoint_io.saving.writer_client import FREE_DEATHS, MAX_WRITERS
 from perdure.checkpoint_io.writer.messages import (
     BufferReleased,
     Failed,
+    Hashed,
     UseLayout,
     Written,
 )
@@ -26,7 +27,21 @@ from perdure.protocol.host.syscalls import pidfd_open
 from perdure.protocol.messages.agent_rank import RANK_MESSAGE_LIMIT
 from perdure.protocol.messages.codec import decode_from_rank
 
-from ..writing import DEADLINE_S, SHARE, SIZE, VALUES, Trainer, check_shard, children, item, names, sidecar_of, training
+from ...mentions import Mentions
+from ..writing import (
+    DEADLINE_S,
+    SHARE,
+    SIZE,
+    VALUES,
+    Trainer,
+    await_passed_on,
+    check_shard,
+    children,
+    item,
+    names,
+    sidecar_of,
+    training,
+)
 
 
 @pytest.fixture
@@ -207,22 +222,50 @@ def test_it_ends_with_its_socket_and_leaves_nothing_unfinished(tmp_path: Path) -
     trainer.close()
 
 
-def test_a_killed_process_is_reported_at_once_and_replaced(trainer: Trainer, tmp_path: Path) -> None:
-    os.kill(trainer.pid(), signal.SIGSTOP)
-    trainer.write(1, tmp_path / "l", tmp_path / "d")
+def test_the_next_process_takes_over_the_shards_of_a_killed_one(trainer: Trainer, tmp_path: Path) -> None:
     first = trainer.pid()
-    began = time.monotonic()
+    os.kill(first, signal.SIGSTOP)
+    data = [buffer.fill() for buffer in trainer.buffers]
+    for step in range(2):
+        trainer.write(step, tmp_path / "l", tmp_path / "d", buffer_id=step, values=VALUES)
+    trainer.writer.use_layout(UseLayout(1, (), 0, SHARE, SHARE))  # only for later checkpoints
     os.kill(first, signal.SIGKILL)
-    trainer.until(lambda: trainer.is_free(1))
-    assert time.monotonic() - began < 10
-    assert [each.tier for each in trainer.of(1) if isinstance(each, Failed)] == [Tier.LOCAL, Tier.DURABLE]
-    assert "SIGKILL" in trainer.why(1)
-    data = trainer.buffers[0].fill()
-    trainer.write(2, tmp_path / "l", tmp_path / "d")
-    assert [type(each) for each in trainer.finish(2)] == [BufferReleased, Written, Written]
+    for step in range(2):
+        assert [type(each) for each in trainer.finish(step)] == [BufferReleased, Written, Written]
+        check_shard(tmp_path / "l" / local_name(SaveId(step, 9, 4)), data[step], values=2, extra=1)
+        check_shard(tmp_path / "d" / saving_name(SaveId(step, 9, 4)), data[step][:SHARE], values=2, extra=0)
     assert trainer.pid() != first
-    check_shard(tmp_path / "l" / local_name(SaveId(2, 9, 4)), data, values=0, extra=1)
     assert any("SIGKILL" in note for note in trainer.notes)
+
+
+def test_the_next_process_does_not_write_a_cancelled_shard(trainer: Trainer, tmp_path: Path) -> None:
+    os.kill(trainer.pid(), signal.SIGSTOP)
+    trainer.write(1, tmp_path)
+    trainer.writer.drop([SaveId(1, 9, 4)])
+    await_passed_on(trainer.writer)
+    os.kill(trainer.pid(), signal.SIGKILL)
+    assert [type(each) for each in trainer.finish(1)] == [Failed, BufferReleased]
+    assert children() == []
+
+
+@pytest.mark.parametrize("is_assigned", [False, True])
+def test_the_next_process_keeps_the_comparison_of_checksums(trainer, tmp_path, is_assigned):
+    save = SaveId(1, 9, 4)
+    items = (item(0, 0, SHARE), item(1, SHARE, SIZE - SHARE))
+    trainer.writer.use_layout(UseLayout(2, items, 2, SIZE, SIZE, hashed=(0, 1), shareable=(0, 1)))
+    data = trainer.buffers[0].fill()
+    trainer.write(1, durable=tmp_path, layout=2)
+    trainer.until(lambda: trainer.of(1))
+    os.kill(trainer.pid(), signal.SIGSTOP)
+    if is_assigned:
+        trainer.writer.assign(save, (2, 0))
+        await_passed_on(trainer.writer)
+    os.kill(trainer.pid(), signal.SIGKILL)
+    trainer.until(lambda: trainer.notes)
+    if not is_assigned:
+        trainer.writer.assign(save, (2, 0))
+    assert [type(each) for each in trainer.finish(1)] == [Hashed, BufferReleased, Written]
+    check_shard(tmp_path / saving_name(save), data[:SHARE], values=0, extra=0)
 
 
 def run_at_start(source: str, folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -231,39 +274,35 @@ def run_at_start(source: str, folder: Path, monkeypatch: pytest.MonkeyPatch) -> 
     monkeypatch.setenv("PYTHONPATH", str(folder), prepend=os.pathsep)
 
 
-def test_killed_in_the_middle_of_writing_the_same_save_can_be_made_again(tmp_path: Path) -> None:
+def test_the_next_process_writes_only_the_tier_that_has_no_outcome(tmp_path: Path) -> None:
     with pytest.MonkeyPatch.context() as patch:
         run_at_start("import os, threading; os.pwrite = lambda *_: threading.Event().wait()", tmp_path, patch)
         trainer = Trainer(128 << 20)
-    folder = tmp_path / local_name(SaveId(1, 9, 4))
+    (tmp_path / "file").touch()
+    folder = tmp_path / saving_name(SaveId(1, 9, 4))
     temporary = folder / ".__2_0.distcp.tmp"
     data = trainer.buffers[0].fill()
     pid = trainer.pid()
-    trainer.write(1, tmp_path)
+    trainer.write(1, tmp_path / "file", tmp_path)
     deadline = time.monotonic() + 60
     while not temporary.exists():
         assert time.monotonic() < deadline
     os.kill(pid, signal.SIGKILL)
-    trainer.until(lambda: trainer.is_free(1))
-    assert isinstance(trainer.of(1)[0], Failed)
-    assert names(folder) == [".__2_0.distcp.tmp"]
-    trainer.outcomes.clear()
-    trainer.write(1, tmp_path)
-    assert isinstance(trainer.finish(1)[-1], Written)
+    assert [type(each) for each in trainer.finish(1)] == [Failed, BufferReleased, Written]
+    assert trainer.notes == [Mentions("SIGKILL", "step 1")]
     check_shard(folder, data, values=0, extra=0)
     trainer.close()
 
 
 @pytest.mark.cold
 def test_restarts_are_limited(trainer: Trainer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    run_at_start("import os, signal; os.kill(os.getpid(), signal.SIGSTOP)", tmp_path, monkeypatch)
+    run_at_start("import os, signal; os.pwrite = lambda *_: signal.raise_signal(9)", tmp_path, monkeypatch)
     os.kill(trainer.pid(), signal.SIGSTOP)
-    for step in range(FREE_DEATHS):
-        # Each but the first has only just been started for this save, and dies before it is ready.
-        trainer.write(step, tmp_path)
-        os.kill(trainer.pid(), signal.SIGKILL)
-        trainer.until(lambda step=step: trainer.is_free(step))
-        assert "SIGKILL" in trainer.why(step)
+    trainer.write(1, tmp_path)
+    os.kill(trainer.pid(), signal.SIGKILL)
+    assert [type(each) for each in trainer.finish(1)] == [Failed, BufferReleased]
+    assert "SIGKILL" in trainer.why(1)
+    assert len(trainer.notes) == MAX_WRITERS
     trainer.write(50, tmp_path)
     trainer.until(lambda: trainer.is_free(50))
     assert f"died {FREE_DEATHS} times in a row" in trainer.why(50)

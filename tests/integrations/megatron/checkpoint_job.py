@@ -8,7 +8,7 @@ import sys
 from pathlib import Path
 
 import perdure.megatron  # noqa: F401  (the launcher looks for this import)
-from perdure.checkpoint_io.saving import overlap
+from perdure.checkpoint_io.saving import overlap, writer_client
 from perdure.checkpoint_io.saving.writer_client import Writer
 from perdure.tests.integrations.megatron import bridge_imports, tiny_bridge
 
@@ -77,6 +77,7 @@ def kill_writer_in_save(step):
         os.kill(pid, signal.SIGKILL)
 
     Writer.write = write_and_kill
+    writer_client.MAX_WRITERS = 1  # so that the save fails
 
 
 class Checkpoints(Callback):
