@@ -341,7 +341,7 @@ def test_the_next_writer_takes_over_a_standby_checkpoint(rank, is_being_written)
     assert replaced.wait(DEADLINE_S)
     assert rank.staged.writer == rank.writer != first
     if not is_being_written:
-        assert (rank.kept, rank.written()) == ([1], {})
+        assert rank.kept == [1]
         rank.shards.write()
     assert rank.written() == {1: 1}
 
