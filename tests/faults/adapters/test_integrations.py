@@ -77,6 +77,24 @@ def test_a_counter_in_a_closure_makes_a_trainers_resume_not_exact_at_either_leve
         assert checks[0] == ("retried", "other_loss")
 
 
+@pytest.mark.not_exact
+@pytest.mark.parametrize("setting", ["auto", in_release("allow")])
+def test_an_edited_file_costs_none_of_the_trainers_own_checkpoints(script, setting):
+    """The trainer saves each step and keeps one, so it would delete the good checkpoint after the first wrong step."""
+    args = {"max_steps": 9, "save_steps": 1, "save_total_limit": 1, "eval_strategy": "no"}
+    run = script("huggingface", 1, scale_file=True, args=args)
+    (run.work / "scale.txt").write_text("1")
+    (run.work / "edited.txt").write_text("30")
+    job = run.start_job({"step 7": "edit 0"}, save=False, inexact_data=setting)  # a new epoch repeats its batches
+    code = job.wait_end(DEADLINE_S)
+    saved = sorted(path.name for path in run.work.glob("out/checkpoint-*"))
+    if setting == "auto":
+        assert (code, saved) == (ExitCode.STATE_MISMATCH, ["checkpoint-6"]), job.output()
+        assert "scale.txt" in job.reason()
+    else:
+        assert (code, saved) == (0, ["checkpoint-6", "checkpoint-9"]), job.output()
+
+
 @release
 @frameworks("huggingface", "lightning", "torchtitan")
 def test_an_operators_commands_change_no_bit(script, framework):

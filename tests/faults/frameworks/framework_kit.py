@@ -7,6 +7,7 @@ import multiprocessing.util
 import os
 import random
 import signal
+import subprocess
 import time
 from pathlib import Path
 
@@ -93,7 +94,9 @@ def reach(place, step):
 
 
 def inject(kind, step):
-    if kind == "raise":
+    if kind == "edit":  # in another process, as an editor does
+        subprocess.run(["mv", "edited.txt", "scale.txt"], check=True)
+    if kind in ("raise", "edit"):
         raise ValueError("injected")
     if kind == "sticky":  # the host goes on, and meets the error in a later call
         torch._assert_async(torch.zeros(1, device="cuda"))

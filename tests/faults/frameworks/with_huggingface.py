@@ -2,6 +2,7 @@
 
 import itertools
 import os
+from pathlib import Path
 
 import torch
 import transformers
@@ -54,6 +55,9 @@ def build_model():
     if OPTIONS.get("hidden_counter"):
         calls = itertools.count(1)
         model.lm_head.register_forward_hook(lambda module, inputs, output: output / next(calls))
+    if OPTIONS.get("scale_file"):
+        scale = float(Path("scale.txt").read_text())
+        model.lm_head.register_forward_hook(lambda module, inputs, output: output * scale)
     if OPTIONS.get("lora"):
         import peft
 

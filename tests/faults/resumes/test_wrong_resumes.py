@@ -64,7 +64,7 @@ def saved_steps(tmp_path):
 def test_edited_options_are_refused_until_a_new_launch(launch, tmp_path, call, interval, edited, words):
     script = script_of(launch, tmp_path, call, edited)
     settings = {"nproc": 2, "save_interval": interval, "most_recent_k": 1, "async_save": False, "rescue": "off"}
-    is_cold = call == RESILIENT  # its reads are noted from `import perdure` on, which a template has done before
+    is_cold = call == RESILIENT  # a fresh interpreter notes the reads from `import perdure` on
     script.run_job({"6": "kill"}, code=ExitCode.STATE_MISMATCH, cold=is_cold, **settings)
     assert script.job.reason() == Mentions(words, "options.json", "inexact_data=allow")
     assert "starts.json" not in script.job.reason()

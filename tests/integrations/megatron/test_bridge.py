@@ -285,3 +285,21 @@ def test_a_callbacks_hidden_state_makes_a_pipelines_resume_not_exact(pretrain):
     assert resumed_from(job) == [0, 3, 6, 6]
     assert resume_results(job) == ["verified", "retried", "not_exact"]
     assert "not exact" in logged(job, "ended")[-1]
+
+
+@pytest.mark.not_exact
+@pytest.mark.parametrize(
+    ("setting", "code", "steps"), [("auto", 97, [3]), pytest.param("allow", 0, [3, 6], marks=pytest.mark.release)]
+)
+def test_an_edit_that_one_stage_reads_costs_none_of_bridges_checkpoints(pretrain, tmp_path, setting, code, steps):
+    """Bridge saves each step and keeps one. Rank 0, which commits and deletes, has no loss."""
+    (tmp_path / "home").mkdir()
+    (tmp_path / "home" / "scale.txt").write_text("1")
+    (tmp_path / "home" / "edited.txt").write_text("100")
+    checkpoint = {**BRIDGES, "save_interval": 1, "most_recent_k": 1, "async_save": False}
+    given = options("pp", ["edit:1:4", "kill_in_save:0:4"], train={"train_iters": 6}, checkpoint=checkpoint)
+    job = pretrain(given, inexact_data=setting)
+    assert job.wait_end(DEADLINE_S) == code, job.output()[-6000:]
+    assert sorted(int(path.name[5:]) for path in job.home.glob("checkpoints/iter_???????")) == steps
+    assert tracked_step(job) == steps[-1]
+    assert "scale.txt" in logged(job, "resume_check")[-1]

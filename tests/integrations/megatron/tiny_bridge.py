@@ -16,6 +16,7 @@ import hashlib
 import json
 import os
 import signal
+import subprocess
 import sys
 import time
 from pathlib import Path
@@ -162,7 +163,8 @@ def last_layer(context):
 
 
 class Faults(Callback):
-    def __init__(self, faults=(), step_s=0.0, slow_rank=None):
+    def __init__(self, faults=(), step_s=0.0, slow_rank=None, scale=1):
+        self.scale = scale
         self.faults, self.step_s, self.slow_rank = faults, step_s, slow_rank
         self.drift = 1
         """State that no checkpoint has."""
@@ -209,6 +211,10 @@ class Faults(Callback):
             torch.distributed.barrier()
         if self.is_due("hold", step):
             wait_for(Path(f"release:{step}").exists)
+        if self.is_due("edit", step):  # in another process, as an editor does
+            subprocess.run(["mv", "edited.txt", "scale.txt"], check=True)
+        if self.scale != 1:
+            self.corrupt(context, self.scale, runs=1)
         if self.is_due("raise", step):
             raise RuntimeError("on purpose")
         if self.is_due("kill", step):
@@ -268,6 +274,8 @@ def main(options, callbacks=()):
         perdure.megatron.enable()
     os.chdir(options.pop("home", "."))
     blocks, is_decorated, has_lora = (options.pop(name, {}) for name in ("blocks", "decorated", "lora"))
+    if os.path.exists("scale.txt") and os.environ["RANK"] == "1":  # the last stage of a pipeline
+        options["scale"] = float(Path("scale.txt").read_text())
     step = reporting_step if options.pop("reports_batches", False) else forward_step
 
     def train():

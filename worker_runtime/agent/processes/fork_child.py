@@ -142,8 +142,6 @@ def main() -> None:
     if request is not None:
         sock.close()
         target = _become(request, imports.made)
-        if setup_files := sys.modules.get("perdure.worker_runtime.resume_check.setup_files"):
-            setup_files.SETUP_FILES.watch()  # as `import perdure` does in a fresh interpreter
         if "PERDURE_OBSERVED" in os.environ:
             importlib.import_module("perdure.worker_runtime.rank.observer.process").start()
         _initialize_cuda(imports.initializations.values())
@@ -606,6 +604,9 @@ def _first_path(target: PythonTarget, cwd: str) -> str:
 
 def _execute(target: PythonTarget) -> None:
     """Run the rank's program as `__main__`."""
+    setup_files = sys.modules.get("perdure.worker_runtime.resume_check.setup_files")
+    if setup_files is not None and "PERDURE_RANK_FD" in os.environ:
+        setup_files.SETUP_FILES.watch()  # as `import perdure` does in a fresh interpreter
     main_module = types.ModuleType("__main__")
     main_module.__dict__["__builtins__"] = builtins
     sys.modules["__main__"] = main_module
