@@ -16,7 +16,6 @@ from ...protocol.frameworks import FRAMEWORKS, inexact_version
 from ...protocol.patching.declared import LIGHTNING
 from ...protocol.patching.internals import UnsupportedVersion
 from ...protocol.patching.patches import Patches, argument
-from ...worker_runtime.training.boundary.checkpoint_record import last_good_paths
 from ...worker_runtime.training.boundary.files import is_url
 from ...worker_runtime.training.boundary.training import FrameworkRound
 from ...worker_runtime.training.state.misfits import model_misfits, optimizer_misfits, refuse_misfits
@@ -83,8 +82,6 @@ class LightningSaves:
         self._package = package
         self._progress = progress
         self._committed_step = -1
-        self._outdated: list[Any] = []
-        """The checkpoints that Lightning has asked to remove, and that still exist."""
         outside = searches.outside()
         outside.wrap(trainer.strategy, "remove_checkpoint", self._remove)
         outside.wrap(trainer, "save_checkpoint", self._save)
@@ -154,15 +151,8 @@ class LightningSaves:
 
     def _remove(self, original: Any, filepath: Any) -> None:
         """Put off the removal of the last good checkpoint, after an inexact resume or while the loss is not finite."""
-        native = self._training.native
-        kept = last_good_paths(native.listed, native.spared)
-        outdated = [*self._outdated, filepath]
-        self._outdated = []
-        for path in outdated:
-            if os.path.abspath(path) in kept:
-                self._outdated.append(path)
-            else:
-                original(path)
+        if not self._training.native.spares(filepath):
+            original(filepath)
 
     def _is_resumable(self, filepath: Any) -> bool:
         """Whether a restart could resume from a full checkpoint that is written to `filepath` now."""

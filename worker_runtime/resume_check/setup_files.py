@@ -26,6 +26,8 @@ from ...protocol.user_code import is_editable
 
 MOST_FILES = 32
 """Further files are not hashed. A set-up reads its options first, and perhaps millions of samples afterwards."""
+MOST_EXAMINED = 1024
+"""The same for a set-up that opens many large files, which are examined but not hashed."""
 MOST_WRITTEN = 1024
 LARGEST_BYTES = 1 << 20
 VOLATILE = -1
@@ -69,6 +71,7 @@ class SetupFiles:
         self.checksums: Checksums = {}
         self._files: dict[str, _File] = {}
         self._written: set[str] = set()
+        self._examined_count = 0
         self._has_hook = False
         self._is_examining = False
 
@@ -111,10 +114,12 @@ class SetupFiles:
             self._written.add(path)
 
     def _note_read(self, path: str) -> None:
-        if len(self._files) >= MOST_FILES and path not in self._files:
+        is_full = len(self._files) >= MOST_FILES or self._examined_count >= MOST_EXAMINED
+        if is_full and path not in self._files:
             return
         if not _may_be_input(path) or (path.endswith(".py") and _is_import()):
             return
+        self._examined_count += 1
         status = os.stat(path)
         if not stat.S_ISREG(status.st_mode) or status.st_size > LARGEST_BYTES:
             return

@@ -88,6 +88,7 @@ class Record(NativeCheckpointFormat[Committed]):
         unfinished: The paths that have been begun but not committed.
         uncommitted: The step of each checkpoint that the training has written without a commit, by its path.
         abandoned: The `files.digests_of` each abandoned checkpoint, by its path.
+        outdated: The spared checkpoints that the framework would have deleted. A commit deletes them once it may.
         initial: The checkpoint from which the script began this training.
     """
 
@@ -100,6 +101,7 @@ class Record(NativeCheckpointFormat[Committed]):
         self.unfinished: list[str] = stored.get("unfinished", [])
         self.uncommitted: dict[str, int] = stored.get("uncommitted_steps", {})
         self.abandoned: dict[str, dict[str, str]] = stored.get("abandoned_digests", {})
+        self.outdated: list[str] = stored.get("outdated", [])
         self.initial: str | None = stored.get("initial")
         self._surplus: list[str] = []
         """The paths that the latest commit has taken off the list, because of the limit on extra checkpoints."""
@@ -128,6 +130,8 @@ class Record(NativeCheckpointFormat[Committed]):
             content["uncommitted_steps"] = self.uncommitted
         if self.abandoned:
             content["abandoned_digests"] = self.abandoned
+        if self.outdated:
+            content["outdated"] = self.outdated
         files.write_durably(self.path, json.dumps(content, indent=1))
 
     # ---- resuming ---------------------------------------------------------------------------------------------
@@ -256,7 +260,9 @@ class Record(NativeCheckpointFormat[Committed]):
         listed = [entry for entry in self.checkpoints if entry.path != checkpoint.path and os.path.exists(entry.path)]
         listed.append(checkpoint)
         protected = last_good_paths(listed, spared)
-        surplus = [path for path in surplus_of(listed, kept) if path not in protected]
+        outdated = [entry.path for entry in listed[:-1] if entry.path in self.outdated]
+        surplus = [path for path in (*surplus_of(listed, kept), *outdated) if path not in protected]
+        self.outdated = [path for path in outdated if path in protected]
         self.checkpoints = [entry for entry in listed if entry.path not in surplus]
         try:
             if newest(self.checkpoints) == checkpoint:

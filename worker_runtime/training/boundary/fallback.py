@@ -331,6 +331,16 @@ class NativeCheckpoints:
                 report_checkpoint(checkpoint.step, seconds=seconds, nbytes=nbytes)
         record.delete_replaced(checkpoint)
 
+    def spares(self, path: str) -> bool:
+        """Return whether a checkpoint that the framework would delete must stay. A later commit then deletes it."""
+        path = os.path.abspath(path)
+        if path not in last_good_paths(self.listed, self.spared):
+            return False
+        if record := self._own_record:
+            record.outdated.append(path)
+            self._write(record)
+        return True
+
     def note_ended(self, step: int) -> None:
         """Record that the training has ended at `step`, which may have been decided after its checkpoint."""
         record = self._own_record

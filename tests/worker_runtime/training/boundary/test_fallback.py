@@ -7,7 +7,7 @@ from unittest.mock import MagicMock
 
 import pytest
 
-from perdure.protocol.divergence import LossReport, LossState
+from perdure.protocol.divergence import LossReport, LossState, Spared
 from perdure.protocol.settings import Settings
 from perdure.worker_runtime.training.boundary import fallback
 from perdure.worker_runtime.training.boundary.checkpoint_record import Committed, Record
@@ -331,3 +331,22 @@ def test_a_stored_record_still_recognizes_its_abandoned_checkpoint():
     write("out/12", "WEIGHTS of step 12")
     with pytest.raises(ValueError, match="has changed since"):
         record.choose_load("out/12", 12)
+
+
+def test_a_spared_checkpoint_that_the_framework_has_given_up_goes_with_the_next_inexact_resume(tmp_path):
+    def commit(step, inexact_step):
+        record = Record(tmp_path / "record.json", owner="")  # as in a new round
+        (tmp_path / f"step-{step}").mkdir()
+        checkpoint = Committed(str(tmp_path / f"step-{step}"), step, 1)
+        record.commit(checkpoint, spared=Spared(inexact_step=inexact_step))
+        record.delete_replaced(checkpoint)
+        return record
+
+    commit(1, None)
+    record = commit(2, 1)
+    record.outdated.append(str(tmp_path / "step-1"))
+    record.write()
+    commit(3, 1)
+    assert (tmp_path / "step-1").exists()
+    commit(4, 3)
+    assert sorted(path.name for path in tmp_path.glob("step-*")) == ["step-2", "step-3", "step-4"]
