@@ -24,6 +24,7 @@ from ...worker_runtime.training.data.resizing import WorldSizeMismatch, refuse_u
 from .checkpoints.data_options import changes_of_data, data_options
 from .checkpoints.directory import read_origin
 from .checkpoints.origin import BatchSplit, Origin, ResumeCandidate, read_resumed_origin
+from .options.kept import KEPT_OPTIONS
 from .protocols import Config
 from .settings import warn_once
 
@@ -67,7 +68,7 @@ def check_data_order(
     """
     if round.rank != 0:  # no rank can train without that one
         return
-    data = data_options(config)
+    data = KEPT_OPTIONS.with_first_digests(Origin(data=data_options(config))).data
 
     def build_and_check(original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         loaders = original(*args, **kwargs)

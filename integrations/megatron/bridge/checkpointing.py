@@ -45,6 +45,7 @@ from ..checkpoints.round_setup import CallCheckpoints, RoundCheckpoints
 from ..checkpoints.standbys.eligibility import StandbySupport, has_external_loader, standby_support
 from ..checkpoints.standbys.local_save import stateful_loader
 from ..checkpoints.writer_choice import MANAGER, REQUIRED, TESTED, WriterChoice, objection_to_default
+from ..options.kept import KEPT_OPTIONS
 from ..protocols import BridgeGlobals, Config, SaveQueue, TrainContext
 from ..tested_versions import BRIDGES, BRIDGES_WITH_WRITER
 from .energon import LOAD_LOADER, keep_loader_states
@@ -198,7 +199,7 @@ class Bridge(Framework):
     def origin(self, round: Round, *, repeat: int, call: int) -> Origin:
         origin = origin_of(self.config, repeat, f"{round.attempt_id:x}/{call}", round.settings.rollback_id)
         origin.has_router_buffers = self.config.peft is not None
-        return origin
+        return KEPT_OPTIONS.with_first_digests(origin)
 
     def checkpoints_at_urls(self, current: Origin) -> list[ResumeCandidate]:
         bridge = self._bridge

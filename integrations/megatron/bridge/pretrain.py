@@ -27,9 +27,10 @@ from ..after_step import AfterStep
 from ..autograd_graphs import RoundGraphs
 from ..baselines import ConfigBaseline
 from ..blend_cache import watch_blend
+from ..checkpoints.data_options import data_options
 from ..checkpoints.job_save import JobSave, use_jobs_paths
 from ..checkpoints.megatron_writer.save_workers import kill_workers, tracking_workers
-from ..checkpoints.origin import current_split, is_evaluation
+from ..checkpoints.origin import current_split, is_evaluation, recipe_digest
 from ..checkpoints.resume.external_loader import follow_external_loader
 from ..checkpoints.round_setup import RoundCheckpoints
 from ..commands import SAVE_NOW
@@ -39,6 +40,7 @@ from ..features import log_features
 from ..log_files import guard_progress_log
 from ..options.built import BuiltOptions
 from ..options.kept import KEPT_OPTIONS
+from ..options.record import Digests
 from ..overrides import complete_overrides
 from ..progress import EVAL_HOOKS, SAVE_HOOKS, SIGNAL_HANDLER, LoopProgress, refuse_nesting
 from ..protocols import BridgeGlobals, Config
@@ -183,7 +185,7 @@ def _run_resiliently(
         with progress, Patches() as patches:
             progress.relax_setup(config.dist)
             use_jobs_paths(config.checkpoint)
-            KEPT_OPTIONS.settle(options, round)
+            KEPT_OPTIONS.settle(options, round, lambda: Digests(recipe_digest(config), data_options(config)))
             adopt_job_settings(blocks, round)
             _follow_loop(patches, progress, callbacks)
             for event in ("on_train_step_start", "on_train_end"):

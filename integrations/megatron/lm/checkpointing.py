@@ -38,6 +38,7 @@ from ..checkpoints.round_setup import CallCheckpoints, RoundCheckpoints
 from ..checkpoints.standbys.eligibility import StandbySupport, standby_support
 from ..checkpoints.writer_choice import WriterChoice, objection_to_default
 from ..commands import SAVE_NOW
+from ..options.kept import KEPT_OPTIONS
 from ..protocols import Config, SaveQueue, TrainContext
 from ..settings import warn_of_failing_resumes, warn_once
 from ..tested_versions import MEGATRON_LMS, NEWEST
@@ -155,6 +156,12 @@ def _wrapped_save() -> str:
     return ""
 
 
+def recipe_digest(config: Config) -> str:
+    """Return `Origin.recipe`."""
+    recipe = repr([getattr(config.checkpoint, name, None) for name in RECIPE])
+    return hashlib.sha256(recipe.encode()).hexdigest()[:16]
+
+
 def is_frozen(config: Config) -> bool:
     """Whether Megatron-LM saves no weights, but only a record of its progress, from which it resumes by itself."""
     return getattr(config.train, "freeze_all_layers", False)
@@ -213,16 +220,16 @@ class MegatronLM(Framework):
         for name, full in MORE_FULL_LOAD.items():
             if getattr(checkpoint, name, full) != full:
                 options[name] = getattr(checkpoint, name)
-        recipe = repr([getattr(checkpoint, name, None) for name in RECIPE])
-        return Origin(
+        origin = Origin(
             options,
             attempt=f"{round.attempt_id:x}/{call}",
-            recipe=hashlib.sha256(recipe.encode()).hexdigest()[:16],
+            recipe=recipe_digest(self.config),
             last_step=self.last_step,
             element=current_element(),
             split=current_split(self.config.model, train),
             data=data_options(self.config),
         )
+        return KEPT_OPTIONS.with_first_digests(origin)
 
     def checkpoints_at_urls(self, current: Origin) -> list[ResumeCandidate]:
         """Megatron-LM resumes from a URL by itself, which is right only without options for the first load."""

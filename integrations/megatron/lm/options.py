@@ -11,7 +11,8 @@ from types import SimpleNamespace
 from typing import Any, cast
 
 from ..options.built import BuiltOptions
-from ..options.selection import ARGUMENTS, OTHER_GROUPS
+from ..options.kept import KEPT_OPTIONS
+from ..options.selection import ARGUMENTS, EARLY, EARLY_FIELDS, OTHER_GROUPS
 from ..protocols import Config
 
 TRAINING = "megatron.training"
@@ -24,6 +25,9 @@ SAME_BLOCKS = (
     *("ddp", "dist", "rng", "logger"),
 )
 """The blocks that have the same name in both frameworks."""
+
+_early_arguments = SimpleNamespace()
+"""See `EARLY`. Empty unless the script has validated its arguments."""
 
 
 class MegatronOptions:
@@ -63,8 +67,17 @@ def as_bridge_config(args: object, container: object) -> Config:
 
 def built_options(args: Any, container: object) -> BuiltOptions:
     """Return the options that the job keeps. args: validated, so that the values derived there are put back too."""
-    roots = {f"{ARGUMENTS}.": args, "": container}
+    roots = {f"{EARLY}.": _early_arguments, f"{ARGUMENTS}.": args, "": container}
     return BuiltOptions(roots, as_bridge_config(args, container).checkpoint, args.world_size, _other_arguments())
+
+
+def put_back_early(args: Any) -> None:
+    """Put back the arguments from which the script is about to build objects. It may change them again afterwards."""
+    arguments: dict[str, Any] = vars(args)
+    early = vars(_early_arguments)
+    early.update({name: value for name, value in arguments.items() if EARLY_FIELDS.search(name)})
+    KEPT_OPTIONS.put_back(BuiltOptions({f"{EARLY}.": _early_arguments}, None, args.world_size, _other_arguments()))
+    arguments.update(early)
 
 
 @cache

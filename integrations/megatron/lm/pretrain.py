@@ -14,7 +14,6 @@ other patches last for one round.
 
 import functools
 import os
-import re
 import sys
 from collections.abc import Callable, Generator
 from contextlib import contextmanager
@@ -34,6 +33,7 @@ from ..autograd_graphs import RoundGraphs
 from ..baselines import ConfigBaseline, GlobalsBaseline
 from ..blend_cache import watch_blend
 from ..checkpoints.collectives import from_rank_zero
+from ..checkpoints.data_options import data_options
 from ..checkpoints.job_save import ConfigurationMismatch, JobSave, use_jobs_paths
 from ..checkpoints.megatron_writer.save_workers import kill_workers, schedule_async_save, tracking_workers
 from ..checkpoints.origin import BatchSplit, current_split, split_of
@@ -47,6 +47,8 @@ from ..features import log_features
 from ..log_files import guard_progress_log
 from ..options.built import BuiltOptions
 from ..options.kept import KEPT_OPTIONS
+from ..options.record import Digests
+from ..options.selection import ARGUMENTS, EARLY, EARLY_FIELDS
 from ..progress import EVAL_HOOKS, SAVE_HOOKS, SIGNAL_HANDLER, STEP_HOOKS, LoopProgress, refuse_nesting
 from ..protocols import Config
 from ..reruns import RERUNS, install_reruns
@@ -54,8 +56,8 @@ from ..settings import Blocks, adopt_job_settings, first_start_time, in_rounds, 
 from ..skips import skip_steps
 from ..tested_versions import MEGATRON_LMS
 from ..world_sizes import allowed_sizes, group_size
-from .checkpointing import CHECKPOINT_INTERNALS, MegatronLM, checkpoints_of, is_frozen
-from .options import TRAINING, as_bridge_config, built_options, global_variable
+from .checkpointing import CHECKPOINT_INTERNALS, MegatronLM, checkpoints_of, is_frozen, recipe_digest
+from .options import TRAINING, as_bridge_config, built_options, global_variable, put_back_early
 from .steps import finished_steps, last_step
 
 HOOKS = (*STEP_HOOKS, *EVAL_HOOKS, *SAVE_HOOKS)
@@ -73,7 +75,7 @@ MEGATRON_LM = Internals(
         ),
         f"{TRAINING}.arguments": ("add_megatron_arguments",),
         f"{TRAINING}.checkpointing": ("check_checkpoint_args(checkpoint_args)",),
-        f"{TRAINING}.global_vars": ("_GLOBAL_ARGS", "_GLOBAL_SIGNAL_HANDLER", "_GLOBAL_TIMERS", "set_global_variables"),
+        f"{TRAINING}.global_vars": ("_GLOBAL_ARGS", "_GLOBAL_SIGNAL_HANDLER", "_GLOBAL_TIMERS"),
         f"{TRAINING}.async_utils": ("_async_calls_queue",),
         f"{TRAINING}.ft_integration": HOOKS,
         f"{TRAINING}.dist_signal_handler": SIGNAL_HANDLER,
@@ -84,8 +86,6 @@ REQUIRED = (MEGATRON_LM, CHECKPOINT_INTERNALS, RERUNS)
 """All that a round may require, depending on the options."""
 OPTIONAL_INTERNALS = ("_GLOBAL_TRAIN_STATE", "_TRAIN_START_TIME")
 EVERYWHERE = ("megatron", "__main__")
-SERVED_EARLY = re.compile(r"^args\..*(batch_size|data_parallel_size|tokenizer|vocab)")
-"""The options from which `set_global_variables` builds objects."""
 LOADER_REMEDY = (
     "make the dataset provider skip get_train_state().consumed_train_samples, or get_args().consumed_train_samples "
     "before Megatron-LM 0.21"
@@ -102,23 +102,24 @@ def install() -> None:
     if hasattr(training := sys.modules.get(f"{TRAINING}.training"), "pretrain"):
         watch_graphs()
         PERMANENT.wrap(training, "pretrain", _run_resiliently, also_in=EVERYWHERE)
-        PERMANENT.when_imported(f"{TRAINING}.global_vars", _watch_global_variables)
+        PERMANENT.when_imported(f"{TRAINING}.arguments", _watch_validation)
         PERMANENT.when_imported(f"{TRAINING}.inprocess_restart", _remove_wrapper)
     elif hasattr(sys.modules[TRAINING], "pretrain"):
         PERMANENT.before(sys.modules[TRAINING], "pretrain", MEGATRON_LM.require)  # a job of Bridge never calls it
 
 
-def _watch_global_variables(module: object) -> None:
-    if hasattr(module, "set_global_variables"):
-        PERMANENT.wrap(module, "set_global_variables", _put_back_early, also_in=EVERYWHERE)
+def _watch_validation(module: object) -> None:
+    """Put back the job's options before the script builds the calculator of microbatches and the tokenizer."""
 
+    def validate_args(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        result = original(*args, **kwargs)
+        arguments = Call(original, list(args), kwargs).get(0, "args")
+        if current_run() is None and hasattr(arguments, "world_size"):
+            put_back_early(arguments)
+        return result
 
-def _put_back_early(original: Callable[..., None], /, *args: Any, **kwargs: Any) -> None:
-    """Put back the job's options before Megatron-LM builds its calculator of microbatches and its tokenizer."""
-    arguments = Call(original, list(args), kwargs).get(0, "args")
-    if current_run() is None and hasattr(arguments, "world_size"):
-        KEPT_OPTIONS.put_back(built_options(arguments, None))
-    original(*args, **kwargs)
+    if hasattr(module, "validate_args"):
+        PERMANENT.wrap(module, "validate_args", validate_args, also_in=EVERYWHERE)
 
 
 def _remove_wrapper(module: object) -> None:
@@ -245,7 +246,7 @@ class _Pretraining:
         was_async = config.checkpoint.async_save
         progress.relax_setup(config.dist)
         use_jobs_paths(config.checkpoint)
-        _settle_options(self.options or built_options(args, self._container), round)
+        _settle_options(self.options or built_options(args, self._container), config, round)
         adopt_job_settings(blocks, round)
         handler = _module("dist_signal_handler").DistributedSignalHandler
         progress.connect(patches, _module("ft_integration"), (*HOOKS, "shutdown"), handler)
@@ -279,11 +280,13 @@ class _Pretraining:
         check_data_order(patches, _module("training"), round, config, self._first_size, loaded)
 
 
-def _settle_options(options: BuiltOptions, round: Round) -> None:
+def _settle_options(options: BuiltOptions, config: Config, round: Round) -> None:
     """Give this rank the job's options. Raises ConfigurationMismatch if Megatron-LM has already used another value."""
-    KEPT_OPTIONS.settle(options, round)
-    has_set_globals = global_variable("_GLOBAL_TIMERS") is not None
-    if has_set_globals and (names := list(filter(SERVED_EARLY.search, options.replaced))):
+    KEPT_OPTIONS.settle(options, round, lambda: Digests(recipe_digest(config), data_options(config)))
+    if global_variable("_GLOBAL_TIMERS") is None:  # the script has built none of Megatron-LM's objects
+        return
+    arguments = (name for name in options.replaced if name.startswith((ARGUMENTS, EARLY)))
+    if names := list(filter(EARLY_FIELDS.search, arguments)):
         raise ConfigurationMismatch(
             f"the script of rank {round.rank} has set Megatron-LM up with another {', '.join(names)} than the job "
             "began with. Undo the edit, or launch the job again to apply it"

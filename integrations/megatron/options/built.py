@@ -33,6 +33,7 @@ class BuiltOptions:
 
     Args:
         roots: See `OptionTree`.
+        checkpoint: The block of that name, or None to leave it out.
         world_size: The size for which the script has built the configuration.
         other_arguments: See `decides_training`.
 
@@ -43,13 +44,13 @@ class BuiltOptions:
     def __init__(
         self,
         roots: Mapping[str, object],
-        checkpoint: CheckpointOptions,
+        checkpoint: CheckpointOptions | None,
         world_size: int,
         other_arguments: Collection[str] = (),
     ) -> None:
         self.world_size = world_size
         self.replaced: dict[str, tuple[Any, Any]] = {}
-        self._checkpoint = checkpoint
+        self._checkpoint: Any = checkpoint
         self._location = SimpleNamespace()
         """A copy of the fields of `checkpoint` that count, in which `save` has the same form in all processes."""
         is_kept = partial(decides_training, other_arguments=other_arguments)
@@ -57,6 +58,8 @@ class BuiltOptions:
 
     def read(self) -> Values:
         """Return the present values."""
+        if self._checkpoint is None:
+            return self._tree.read()
         save = self._checkpoint.save and absolute_location(self._checkpoint.save)
         for field in ("save", *FIRST_LOAD):
             value = getattr(self._checkpoint, field, None)

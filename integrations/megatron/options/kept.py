@@ -15,10 +15,12 @@ collective.
 
 import hashlib
 import os
+from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
 
 import msgspec
+from msgspec.structs import replace
 
 from ....protocol.host.text import first_few
 from ....protocol.run_files.editions import Edition, edition_of_process
@@ -26,10 +28,11 @@ from ....worker_runtime import Round
 from ....worker_runtime.training.exchange import Exchange
 from ....worker_runtime.training.runtime_notes import report_warning
 from ..checkpoints.job_save import ConfigurationMismatch
+from ..checkpoints.origin import Origin
 from .built import BuiltOptions, is_data
 from .command_line import CommandLine
-from .paths import Sizes, exists, find_moved, measure, possible_paths, with_paths
-from .record import Record, read_record, write_record
+from .paths import Sizes, find_moved, has_files, measure, possible_paths, with_paths
+from .record import Digests, Record, read_record, write_record
 from .selection import DATA, WORKERS
 from .values import Values
 
@@ -69,10 +72,10 @@ class KeptOptions:
         self._read(edition)
         if not self._has_other_command:
             with suppress(ConfigurationMismatch, OSError):
-                options.put_back(self._record, edition, self._derived_names(options.read()))
+                options.put_back(self._record, edition, self._derived_names(options))
         self._replaced |= options.replaced
 
-    def settle(self, options: BuiltOptions, round: Round) -> None:
+    def settle(self, options: BuiltOptions, round: Round, digests: Callable[[], Digests]) -> None:
         """Give all ranks the recorded options. This is a collective call. Raises ConfigurationMismatch."""
         edition = edition_of_process()
         if edition is None:
@@ -81,7 +84,7 @@ class KeptOptions:
         if self._has_other_command and self._record.attempt != round.attempt_id:
             report_warning("the script's command line has changed, so the job takes the script's present options")
             self._record = Record(revision=self._record.revision)
-        ignored = self._derived_names(options.read())
+        ignored = self._derived_names(options)
         left = options.put_back(self._record, edition, ignored)
         exchange = Exchange(round, "options")
         own = _Report(self._record, is_settled=self._record.attempt == round.attempt_id and not left)
@@ -92,10 +95,17 @@ class KeptOptions:
             data = [name for name in left if is_data(name, self._record)]
             self._put_back_data(options, data, edition, round, exchange)
             _warn_of_left([name for name in left if name not in data])
-            self._revise(options, ignored, edition, round, exchange)
+            self._revise(options, digests, edition, round, exchange)
         self._replaced |= options.replaced
         _warn_of_replaced(self._replaced)
         self._before_set_up = options.read()
+
+    def with_first_digests(self, origin: Origin) -> Origin:
+        """Return the round's origin as if no file had moved. Otherwise the job would decline its own checkpoints."""
+        digests = self._record.digests
+        if digests is None:
+            return origin
+        return replace(origin, recipe=digests.recipe, data=digests.data)
 
     def end_call(self, options: BuiltOptions | None) -> None:
         """Go on to the next call. options: those that Megatron has used, if the script can reach them."""
@@ -115,7 +125,8 @@ class KeptOptions:
     def _has_other_command(self) -> bool:
         return self._record.command not in ("", CommandLine.digest)
 
-    def _derived_names(self, own: Values) -> set[str]:
+    def _derived_names(self, options: BuiltOptions) -> set[str]:
+        own = options.read() if self._derived else {}
         return {name for name, value in self._derived.items() if name in own and own[name] == value}
 
     def _put_back_data(
@@ -133,7 +144,7 @@ class KeptOptions:
         files = {path: sizes for path in possible_paths(record.values, names) if (sizes := record.files.get(path))}
         # Every rank checks at least one path, because the files may be on the nodes' own disks.
         share = list(files)[round.rank % len(files) :: round.world_size]
-        is_gone = exchange.distinct(b"" if all(map(exists, share)) else b"gone")
+        is_gone = exchange.distinct(b"" if all(has_files(path, files[path]) for path in share) else b"gone")
         values = record.values
         if is_gone:
             moved = _agree_on_moves(files, own, exchange, has_other_data=bool(differing))
@@ -148,10 +159,11 @@ class KeptOptions:
                 options.write(name, own[name], values, edition)
 
     def _revise(
-        self, options: BuiltOptions, ignored: set[str], edition: Edition, round: Round, exchange: Exchange
+        self, options: BuiltOptions, digests: Callable[[], Digests], edition: Edition, round: Round, exchange: Exchange
     ) -> None:
         """Record the options that the ranks now have in common."""
         earlier = self._record
+        ignored = self._derived_names(options)
         own = {name: value for name, value in options.read().items() if name not in ignored}
         if earlier.values:  # another option may be equal only by chance, or because the world has shrunk
             own = {name: value for name, value in own.items() if name in earlier.values}
@@ -163,9 +175,15 @@ class KeptOptions:
         if round.rank == 0:
             excluded = unequal | lacking
             values = _without_workers({name: value for name, value in own.items() if name not in excluded})
-            command = "" if COMMAND in unequal else CommandLine.digest
-            files = _files_in(values, earlier.files)
-            record = Record(values, files, command, round.attempt_id, options.world_size, earlier.revision + 1)
+            record = Record(
+                values=values,
+                files=_files_in(values, earlier.files),
+                command="" if COMMAND in unequal else CommandLine.digest,
+                attempt=round.attempt_id,
+                world_size=options.world_size,
+                revision=earlier.revision + 1,
+                digests=earlier.digests if earlier.world_size == options.world_size else digests(),
+            )
             write_record(edition, self._call, record)
             data = msgspec.json.encode(record)
         (data,) = exchange.distinct(data)

@@ -8,7 +8,6 @@ import re
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
 from pathlib import Path
 from typing import Any, cast
 
@@ -64,12 +63,15 @@ def possible_paths(values: Values, names: Iterable[str]) -> list[str]:
     return list(found)
 
 
+def has_files(path: str, sizes: Sizes) -> bool:
+    """Whether the data that has had these sizes is still there. One file stands for a directory."""
+    if sizes.keys() == {Path(path + suffix).name for suffix in INDEXED}:  # a directory `path` is Megatron's cache
+        return all(exists(path + suffix) for suffix in INDEXED)
+    return exists(os.path.join(path, min(sizes)) if os.path.isdir(path) else path)
+
+
 def exists(path: str) -> bool:
     """Raises OSError in an outage of the file system, which must not pass for a deleted file."""
-    return _is_found(path) or all(_is_found(path + suffix) for suffix in INDEXED)
-
-
-def _is_found(path: str) -> bool:
     try:
         os.stat(path)
     except (OSError, ValueError) as error:
@@ -80,18 +82,21 @@ def _is_found(path: str) -> bool:
 
 
 def measure(paths: Sequence[str]) -> dict[str, Sizes]:
-    """Return the sizes for those of the paths that exist."""
+    """Return the sizes for those of the paths that exist. Raises OSError in an outage of the file system."""
     with ThreadPoolExecutor(THREADS) as threads:
         measured = threads.map(_sizes, paths)
         return {path: sizes for path, sizes in zip(paths, measured, strict=True) if sizes is not None}
 
 
 def _sizes(path: str) -> Sizes | None:
-    with suppress(OSError, ValueError):
-        return _sizes_of(Path(path + suffix) for suffix in INDEXED)
-    with suppress(OSError, ValueError):
+    try:
+        if exists(path + INDEXED[0]):
+            return _sizes_of(Path(path + suffix) for suffix in INDEXED)
         return _sizes_in(Path(path)) if os.path.isdir(path) else _sizes_of([Path(path)])
-    return None
+    except (OSError, ValueError) as error:
+        if may_pass(error):
+            raise
+        return None
 
 
 def _sizes_in(directory: Path) -> Sizes:
@@ -113,17 +118,13 @@ def find_moved(kept: Mapping[str, Sizes], offered: Sequence[str]) -> dict[str, s
 
     offered: the paths that the script has now. They win, because the kept ones may be left on only some nodes.
     """
-    present = measure([*offered, *kept.keys() - set(offered)])
-    found = {path: path for path in offered if path in kept and path in present}
-    new = _by_sizes({path: present[path] for path in offered if path in present and path not in kept})
+    found = {path: path for path in offered if path in kept and has_files(path, kept[path])}
+    new = _by_sizes(measure([path for path in offered if path not in kept]))
     for sizes, paths in _by_sizes({path: kept[path] for path in kept if path not in found}).items():
         if len(new[sizes]) == len(paths):  # staging keeps the order of the directories that tell equal files apart
             found.update(zip(paths, new[sizes], strict=True))
-    missing = [path for path in kept if path not in found and path not in present]
+    missing = [path for path in kept if path not in found and not has_files(path, kept[path])]
     if missing:
-        unmeasured = [path for path in (*missing, *offered) if path not in present]
-        if unreadable := next(filter(exists, unmeasured), None):  # a restart may help
-            raise OSError(f"cannot read the size of {unreadable}")
         raise ConfigurationMismatch(
             f"{len(missing)} of the job's {len(kept)} data paths no longer exist, such as {missing[0]}, and the script "
             "names no files with the same names and sizes. Restore them, or launch the job again to train on the "

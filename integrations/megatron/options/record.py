@@ -19,11 +19,19 @@ FORMAT = 1
 PRIVATE = 0o600
 
 
+class Digests(msgspec.Struct, frozen=True):
+    """The fields of a checkpoint's `Origin` that identify the training."""
+
+    recipe: str
+    data: dict[str, str]
+
+
 class Record(msgspec.Struct, frozen=True):
     """The options that all ranks had in common.
 
     files: the paths in `values` that have existed. Only those of data have sizes.
     command: a digest of the script's command line. Empty if the ranks had different ones.
+    digests: those of the first revision at this world size. Files that have moved make no other training.
     attempt, world_size: the `attempt_id` and the script's WORLD_SIZE when this revision was made.
     """
 
@@ -33,6 +41,7 @@ class Record(msgspec.Struct, frozen=True):
     attempt: int = 0
     world_size: int = 0
     revision: int = 0
+    digests: Digests | None = None
     format: int = FORMAT
 
     @property

@@ -15,6 +15,10 @@ BLOCKS = frozenset(
 )  # fmt: skip
 ARGUMENTS = "args"
 """The beginning of the names of Megatron-LM's arguments."""
+EARLY = "early_args"
+"""The same for `EARLY_FIELDS`, with the values that they had right after Megatron-LM's validation."""
+EARLY_FIELDS = re.compile(r"batch_size|parallel|seq_length|token|vocab|merge_file")
+"""The arguments for the calculator of microbatches and for the tokenizer."""
 OTHER_GROUPS = re.compile(
     r"logg|checkpoint|inference|straggler|inspector|restart|ft_package|fault|profil|rerun|autoresume|msc", re.IGNORECASE
 )
@@ -27,7 +31,7 @@ OTHER_FIELDS = re.compile(
 OF_PROCESS = frozenset({f"{ARGUMENTS}.{name}" for name in ("rank", "local_rank", "world_size")})
 WORKERS = re.compile(r"\.(num_workers|num_val_workers|persistent_workers|prefetch_factor|pin_memory)$")
 """These count only for an external loader, whose workers may each read a stream of their own."""
-LAYOUT = re.compile(r"parallel|pipeline|micro_batch_size|optimizer_instances|_overlap|overlap_|p2p|gtp_")
+LAYOUT = re.compile(r"parallel(?!_random)|pipeline|micro_batch_size|optimizer_instances|_overlap|overlap_|p2p|gtp_")
 """The options that divide the work among the ranks. They may not fit another world size."""
 DATA = re.compile(rf"^(dataset|data)\.|^{ARGUMENTS}\.\w*data_(args_)?path$")
 """The options whose paths are data."""
@@ -41,6 +45,6 @@ def decides_training(name: str, other_arguments: Collection[str] = ()) -> bool:
     block, *path = name.split(".")
     if not path:
         return block in BLOCKS
-    if block == ARGUMENTS and (name in OF_PROCESS or path[0] in other_arguments):
+    if block in (ARGUMENTS, EARLY) and (name in OF_PROCESS or path[0] in other_arguments):
         return False
     return name.startswith(CHECKPOINT) or not OTHER_FIELDS.search(path[-1])

@@ -17,6 +17,7 @@ import torch
 
 from perdure.integrations.megatron.checkpoints import job_save
 from perdure.integrations.megatron.checkpoints.job_save import ConfigurationMismatch
+from perdure.integrations.megatron.checkpoints.origin import Origin
 from perdure.integrations.megatron.options import kept, record
 from perdure.integrations.megatron.options.built import BuiltOptions
 from perdure.integrations.megatron.options.command_line import CommandLine
@@ -149,7 +150,9 @@ class Job:
             Process.current.process = process
             round = SimpleNamespace(rank=rank, world_size=len(processes), index=0, attempt_id=self.attempt)
             try:
-                process.kept.settle(process.options, round)
+                process.kept.settle(
+                    process.options, round, lambda: record.Digests(str(process.config.dataset.blend), {})
+                )
             except Exception as error:
                 errors.append(error)
 
@@ -403,10 +406,22 @@ def test_a_blend_is_put_back_while_its_files_exist(job):
 def test_staged_data_keeps_its_order_and_weights(job):
     job.start(dataset__blend=(datasets("job1", a=1, b=2), [0.3, 0.7]))
     shutil.rmtree("job1")
+    for name in "ab":
+        Path("job1", name, "cache").mkdir(parents=True)  # Megatron's indices
     staged = ["job2/a", "job2/b"], [0.3, 0.7]
     assert job.requeue(dataset__blend=(datasets("job2", c=3, b=2, a=1), [1, 1, 1])).dataset.blend == staged
     assert Mentions("job1/a to job2/a") in job.lines
     assert job.start(dataset__blend=(datasets("other", d=1), None)).dataset.blend == staged
+
+
+def test_staged_data_leaves_the_origin_of_checkpoints_as_it_is(job):
+    def recipe(directory):
+        process = job.process(configuration(dataset__blend=(datasets(directory, a=1), None)))
+        job.round(process)
+        shutil.rmtree(directory)
+        return process.kept.with_first_digests(Origin()).recipe
+
+    assert recipe("job1") == recipe("job2") == Mentions("job1/a")
 
 
 def test_staged_files_with_one_name_are_told_apart(job):
@@ -466,7 +481,7 @@ def test_the_ranks_share_the_check_of_a_large_blend(job, monkeypatch):
     prefixes = datasets("data", **{f"part{number}": 1 for number in range(200)})
     job.start(8, dataset__blend=(prefixes, None))
     checked = []
-    monkeypatch.setattr(kept, "exists", lambda path: checked.append(path) or True)
+    monkeypatch.setattr(kept, "has_files", lambda path, sizes: checked.append(path) or True)
     monkeypatch.setattr(kept, "measure", lambda paths: checked.extend(paths) or {})
     job.start(8, dataset__blend=(prefixes, None))
     assert checked == []
