@@ -14,7 +14,6 @@ class Topic(StrEnum):
     DIVERGED = "diverged"
     REJECTED_RESULTS = "rejected_results"
     DROPPED_STATE = "dropped_state"
-    EDITED_CODE = "edited_code"
     SWITCHED_OFF = "switched_off"
     ONLY_LOCAL = "only_local"
     FAILING_GPU = "failing_gpu"

@@ -11,7 +11,7 @@ from .surface import RELEASED
 from .tree import tracked
 from .warm import run_warm
 
-WITHDRAWN = ()
+WITHDRAWN = ("event edited_code ",)
 """The beginnings of the release's lines that are gone on purpose. CHANGELOG.md lists these."""
 
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("surface")]

@@ -23,7 +23,7 @@ from ...worker_runtime.shared.environment_rules import Stack, check_environment,
 from .. import configuration, early_signals
 from ..options import Parser
 from ..printing import print_note
-from . import cluster_defaults, framework_option, front_ends, joining, nested_launchers, torchrun_options
+from . import cluster_defaults, framework_option, front_ends, joining, kept_launch, nested_launchers, torchrun_options
 from .active_python import advice_for_failed_import
 from .container_prefix import LOST, check_requeue_command, has_lost_variables
 from .container_runs import check_run_dir
@@ -72,6 +72,7 @@ def main(args: argparse.Namespace) -> int:
     try:
         joining.export_keys(args, os.environ)
         export_job_name(args.job, os.environ)
+        command_digest = kept_launch.digest_of_command(args)
         replacement, notes = front_ends.apply(args, os.environ)
         notes += torchrun_options.apply(args, os.environ)
         command = replacement or torchrun_options.command_of(args, os.environ)
@@ -87,9 +88,15 @@ def main(args: argparse.Namespace) -> int:
         gpus = torchrun_options.visible_gpus(os.environ, os.listdir("/dev"))
         launch = nested_launchers.Launch(args.own_words, args.nproc, place.agents, gpus, args.framework)
         nested_launchers.check(command, launch, os.environ)
-        command, is_unmodified, is_framework_detected, lines = framework_option.apply(
-            args.framework, command, os.environ, is_unmodified=args.plain, obstacle=_obstacle_to_adapter(args, stack)
-        )
+        earlier = kept_launch.find(run_dir, command_digest) if settings.keep_code else None
+        if earlier is not None:
+            rank_command = kept_launch.repeat(earlier, command, os.environ)
+        else:
+            obstacle = _obstacle_to_adapter(args, stack)
+            rank_command = framework_option.apply(
+                args.framework, command, os.environ, is_unmodified=args.plain, obstacle=obstacle
+            )
+        command, is_unmodified, is_framework_detected, lines = rank_command
         notes += lines
         torchrun_options.check_virtual_local_rank(args, os.environ, is_unmodified=is_unmodified)
         local_addr = "" if place.alone else torchrun_options.local_address(args)
@@ -183,6 +190,7 @@ def main(args: argparse.Namespace) -> int:
         has_macros=args.program[0] != "--",
         local_addr=local_addr,
         import_advice=advice_for_failed_import(command, os.environ),
+        command_digest=command_digest,
         signalled=early_signals.hold(),
     )
     code = run_agent(options)

@@ -275,11 +275,15 @@ def is_here(endpoint: str) -> bool:
     return False
 
 
+def python_of(environ: Mapping[str, str]) -> list[str]:
+    return [environ.get("PYTHON_EXEC") or sys.executable, "-u"]
+
+
 def command_of(args: argparse.Namespace, environ: Mapping[str, str]) -> list[str]:
     """Return the command that each rank runs. As in torchrun, a script or module is run with Python."""
     is_command = args.program[:1] == ["--"]
     words: list[str] = args.program[is_command:]
-    python = [environ.get("PYTHON_EXEC") or sys.executable, "-u"]
+    python = python_of(environ)
     if not words or (args.no_python and not args.run_path):
         return words
     if args.module and not args.run_path:

@@ -20,14 +20,14 @@ from ...protocol.divergence import LossReport
 from ...protocol.messages.controller_agent import InjectionFailed, SectionTimes
 from ...protocol.optional.parts import OptionalPart, PartFailure
 from ...protocol.reports.first_vote import FirstVote
-from ...protocol.reports.loaded_code import LoadedCode
+from ...protocol.reports.kept_code import CodeReport
 from ...protocol.reports.node_health import HealthUpdate, NodeHealth
 from ...protocol.reports.observation import ResumeEvidence, StallPositions, StallReport, TrainingSpan
 from ...protocol.reports.probes import ProbeReport, ProbeRequest
 from ...protocol.reports.restore import RestoreReport
 from ...protocol.reports.round_progress import FirstStepTime
 from ...protocol.reports.standby import StandbyCost
-from .agents import directives, first_step, intake, links, losses, silent_nodes
+from .agents import directives, first_step, intake, kept_code, links, losses, silent_nodes
 from .phases import (
     aborting,
     ending,
@@ -59,7 +59,7 @@ from .policies.nodes import (
     stalled_nodes,
     stragglers,
 )
-from .policies.processes import deaths, edited_code, failed_imports, preview, process_replacement, prologue, unkillable
+from .policies.processes import deaths, failed_imports, preview, process_replacement, prologue, unkillable
 from .policies.requests import chaos, directory_move, script_requests
 from .policies.results import replica_mismatch, resume_checks, skips, stored_cases
 from .policies.retries import (
@@ -135,7 +135,7 @@ HANDLERS: dict[type[Event], Callable[..., None]] = {
     StragglersSearched: stragglers.on_search,
     ReplicasCompared: replica_mismatch.on_comparison,
     LossReport: divergence.on_report,
-    LoadedCode: edited_code.on_report,
+    CodeReport: kept_code.on_report,
     StopAsked: evictions.on_stop_request,
     SlurmAnswered: stopping.on_slurm_answer,
     AllocationEnds: stop_deadline.on_allocation_end,

@@ -12,6 +12,7 @@ a file looks like that of a program with one more function, so the next attempt'
 
 import os
 import re
+from contextlib import suppress
 from datetime import datetime
 from pathlib import Path
 
@@ -25,12 +26,13 @@ from ...protocol.run_files.step_files import KILLED, STEP_DIRECTORY
 from ...protocol.run_files.verdict import JobEnd
 from ...protocol.run_files.versions import decode_versioned, encode_readable
 from ..core.policies.results.stored_cases import REJECTED_RESULT_CODES
+from ..core.state.editions import Edition
 from ..core.state.job_state import JobState
 from ..core.state.retries import AttemptCarryover, Retries
 from ..log.logbook import Logbook
 from .format import JournalError
 from .journal import read_header, read_records
-from .run_directory import RunDirectory
+from .run_directory import COUNTS, VERDICT, RunDirectory
 
 REQUEUE_CODES = (ExitCode.REQUEUE, ExitCode.CONTROLLER_LOST)
 """Exit codes after which the next attempt continues the retry count: the attempt asked to be requeued, or all its
@@ -86,6 +88,23 @@ def past_of(directory: RunDirectory, logbook: Logbook) -> AttemptCarryover:
     if end.code in REJECTED_RESULT_CODES:
         return AttemptCarryover(cases=past.cases, skips=past.skips)
     return replace(past, rank_faults=0, restarts=0)
+
+
+def continued_edition(run_dir: Path) -> Edition | None:
+    """Return the edition that a launch with the same command would join or continue. Any agent may call this."""
+    with suppress(OSError, msgspec.MsgspecError):
+        attempts = [path for path in run_dir.glob("attempt-*") if path.name.removeprefix("attempt-").isdigit()]
+        latest = sorted(attempts, key=lambda path: int(path.name.removeprefix("attempt-")))[-1:]
+        for attempt in (run_dir, *latest):
+            counts = attempt / COUNTS
+            if not counts.exists():
+                continue
+            end = JobEnd.read(attempt / VERDICT)
+            is_killed = end is None or (attempt / STEP_DIRECTORY / KILLED).exists()
+            if not is_killed and end is not None and end.code not in (*REQUEUE_CODES, ExitCode.TERMINATED):
+                return None
+            return decode_versioned(read_limited(counts), StoredCounts, counts).past.edition
+    return None
 
 
 def _may_count_stop(stored: StoredCounts) -> bool:

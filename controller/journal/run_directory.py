@@ -34,6 +34,8 @@ from .format import FORMAT
 from .journal import JournalError, read_header
 from .outages import IDENTITY, RunDirectoryOutage, despite_outages
 
+VERDICT = "verdict.json"
+COUNTS = "retries.json"
 JOURNALS_KEPT = 3
 """How many archived attempts keep their journal. It has megabytes, and serves only to reproduce a crash."""
 
@@ -54,8 +56,8 @@ class RunDirectory:
         self.endpoint = self.path / "endpoint.json"
         self.keys = self.path / "keys.json"
         self.lock = self.path / "lock"
-        self.verdict = self.path / "verdict.json"
-        self.counts = self.path / "retries.json"
+        self.verdict = self.path / VERDICT
+        self.counts = self.path / COUNTS
         self.identity = self.path / IDENTITY
         self.log = self.path / READABLE_NAME
         self.log_json = self.path / STRUCTURED_NAME

@@ -3,6 +3,7 @@
 import ast
 import builtins
 import importlib.util
+import io
 import os
 import pkgutil
 import sys
@@ -52,8 +53,7 @@ class Program:
         if self._option or self._is_archive:
             name = "__main__" if self._is_archive else self._name
             return source_of(locate(f"{name}.__main__") or locate(name))
-        # Read again when the round begins, so that an old hot spare runs the same version as the other ranks.
-        return Path(self._cwd, self._name).read_bytes()
+        return read_source(os.path.join(self._cwd, self._name))
 
     def is_users(self, spec: ModuleSpec | None) -> bool:
         """Whether a module is the user's own source code, and not a part of a library."""
@@ -97,7 +97,7 @@ class Program:
         module = None if library is None else sys.modules.get(library)
         patched = getattr(module, "__file__", None)
         if patched and os.path.realpath(patched) == os.path.realpath(code.co_filename):
-            body = [each for each in ast.parse(Path(patched).read_bytes()).body if is_main_block(each)]
+            body = [each for each in ast.parse(read_source(patched)).body if is_main_block(each)]
             blank = vars(module) | blank
             code = compile(ast.Module(body, []), patched, "exec")
         vars(main).update(blank | names)
@@ -135,9 +135,15 @@ def locate(name: str) -> ModuleSpec | None:
     return None
 
 
+def read_source(path: str) -> bytes:
+    """Return the version of a file that the job runs, which may be a kept one. Raises OSError."""
+    with io.open_code(path) as file:
+        return file.read()
+
+
 def source_of(spec: ModuleSpec | None) -> bytes:
     with suppress(OSError):
-        return Path(spec.origin).read_bytes() if spec and spec.origin and spec.origin.endswith(".py") else b""
+        return read_source(spec.origin) if spec and spec.origin and spec.origin.endswith(".py") else b""
     return b""
 
 

@@ -3,6 +3,7 @@
 import os
 import sys
 import zlib
+from contextlib import suppress
 from importlib import import_module
 from typing import NoReturn
 
@@ -10,7 +11,7 @@ from ...protocol.frameworks import FRAMEWORKS
 from .early_imports import EarlyImports
 from .execs import ExecCarrier, Handover, is_rank, take_handover
 from .launchers import may_exec, run_as_launcher
-from .program import Program
+from .program import Program, read_source
 
 USAGE = "(SCRIPT | -m MODULE | -c SOURCE) [ARGUMENT ...]"
 
@@ -21,12 +22,20 @@ def refuse(text: str) -> NoReturn:
     raise SystemExit(2)
 
 
+def _exists(script: str) -> bool:
+    """Whether the script exists, or the job has kept it."""
+    with suppress(OSError):
+        read_source(os.path.abspath(script))
+        return True
+    return os.path.exists(script)
+
+
 def run(framework: str, arguments: list[str], command: str) -> None:
     """Run the program that `arguments` name. command: the words between `python -m` and them, for error messages."""
     has_option = arguments[:1] in (["-m"], ["-c"])
     if len(arguments) <= has_option or arguments[has_option].startswith("-"):
         refuse(f"usage: python -m {command} {USAGE}")
-    if not has_option and not os.path.exists(arguments[0]):
+    if not has_option and not _exists(arguments[0]):
         refuse(f"python -m {command}: {arguments[0]} does not exist")
     program = Program(arguments)
     previous = take_handover()

@@ -367,14 +367,14 @@ class DivergedEvent(LogEvent, tag="diverged", frozen=True, kw_only=True):
     """The first step whose loss was not finite."""
 
 
-class EditedCodeEvent(LogEvent, tag="edited_code", frozen=True, kw_only=True):
-    """A restart has loaded source files that were edited while the job ran.
+class KeptCodeEvent(LogEvent, tag="kept_code", frozen=True, kw_only=True):
+    """Python files differ from those that the job keeps, cannot be kept, or have failed after a reload.
 
-    Action: If the edit was not meant for this job, see [Edits during a job](operating.md#edits-during-a-job).
+    Action: To apply an edit, see [Edits during a job](operating.md#edits-during-a-job).
     """
 
-    files: tuple[str, ...]
-    """The paths of the files."""
+    files: tuple[str, ...] = ()
+    """The paths of the files that differ."""
 
 
 class ReplicasEvent(LogEvent, tag="replicas", frozen=True, kw_only=True):

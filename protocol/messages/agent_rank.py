@@ -31,7 +31,6 @@ from ..optional.parts import OptionalPart, PartFailure
 from ..reports.checked_step import CheckedStep
 from ..reports.debugger import Debugging
 from ..reports.first_vote import FirstVote
-from ..reports.loaded_code import LoadedCode
 from ..reports.model_hash import HashedParameters, ModelHash, RequestParameterHashes
 from ..reports.observation import ResumeEvidence
 from ..reports.position import BatchCount, Operation
@@ -443,7 +442,6 @@ FromRank = (
     | Signalled
     | StepFaultReport
     | LossReport
-    | LoadedCode
     | ScriptSettings
     | RestartRequest
     | FrameworkCheckpoint

@@ -56,7 +56,7 @@ from ..optional.parts import OptionalPart, PartFailure
 from ..reports.checked_step import CheckedStep
 from ..reports.debugger import DebuggerState
 from ..reports.first_vote import FirstVote
-from ..reports.loaded_code import LoadedCode
+from ..reports.kept_code import CodeOrders, CodeReport, Launch
 from ..reports.model_hash import HashedParameters, ModelHash, RequestParameterHashes
 from ..reports.node_health import HealthUpdate, NodeHealth
 from ..reports.observation import Observation, TrainingSpan
@@ -270,6 +270,7 @@ class Hello(msgspec.Struct, frozen=True, tag="hello", omit_defaults=True):
     saves: tuple[SaveReport, ...] = ()
     group: str = ""
     given: tuple[ExplicitSetting, ...] = ()
+    launch: Launch = Launch()
     program: str = ""
     port: int = 0
     min_agents: int = 0
@@ -573,8 +574,7 @@ class Directive(msgspec.Struct, frozen=True, tag="directive", omit_defaults=True
     """The number of the latest inquiry that is concluded."""
     is_stalled: bool = False
     """The job waits for a file system that stalls on most nodes, so no timeout runs."""
-    edition: int = 0
-    """The ID of the edition that new processes run; see `run_files/editions.py`."""
+    code_orders: CodeOrders = CodeOrders()
 
 
 class InjectFault(msgspec.Struct, frozen=True, tag="harm"):
@@ -635,7 +635,7 @@ Notice = (
     | InjectionFailed
     | StepFaultReport
     | LossReport
-    | LoadedCode
+    | CodeReport
     | FrameworkCheckpoint
     | FrameworkSave
     | SkipOptions

@@ -34,7 +34,7 @@ FILES = {
             *("survivors", "tracker"),
         )
     },
-    "resume_check": {"worker_runtime/resume_check": ("check", "losses", "recorder", "records", "source_files")},
+    "resume_check": {"worker_runtime/resume_check": ("check", "losses", "recorder", "records")},
     "straggler_timing": {
         "worker_runtime/collectives": ("bucket_waits", "device_waits"),
         "worker_runtime/rank/heartbeats": ("stall_meter",),

@@ -27,7 +27,6 @@ from perdure.protocol.messages.agent_rank import (
     ToRank,
 )
 from perdure.protocol.messages.log_line import LogLine
-from perdure.protocol.reports.loaded_code import LoadedCode
 from perdure.protocol.reports.risk import RiskReport
 from perdure.protocol.settings import OFF, Settings
 from perdure.worker_runtime.shared.beat_page import BeatPage
@@ -92,7 +91,7 @@ class Rank:
         self._ours.send(msgspec.msgpack.encode(message))
 
     def receive(self, deadline_s: float = DEADLINE_S) -> FromRank:
-        """Return the next message, other than `LoadedCode`, `RiskReport` and those that this object collects."""
+        """Return the next message, other than `RiskReport` and those that this object collects."""
         end = time.monotonic() + deadline_s
         while True:
             if not select.select([self._ours], [], [], max(end - time.monotonic(), 0))[0]:
@@ -108,7 +107,7 @@ class Rank:
                 self.lingers.append(message)
             elif isinstance(message, Recovering):
                 self.steps.append(message)
-            elif not isinstance(message, LoadedCode | RiskReport):
+            elif not isinstance(message, RiskReport):
                 return message
 
     def expect(self, kind: type[M], deadline_s: float = DEADLINE_S) -> M:

@@ -11,15 +11,14 @@ import pytest
 
 from perdure.controller.core.state.wait_timeouts import explain_wait_timeout
 from perdure.protocol.faults import Fault, FaultKind
-from perdure.protocol.messages.agent_rank import Enter
 from perdure.protocol.reports.position import Position
 from perdure.protocol.reports.stacks import Frame
 from perdure.worker_runtime.agent.machine.stderr_exception import exception_of
 from perdure.worker_runtime.agent.processes.preloaded_files import PreloadedFiles
 from perdure.worker_runtime.agent.stack_samples import stack_of
+from perdure.worker_runtime.rank.compile_cache.sources import module_versions
 from perdure.worker_runtime.rank.error_origin import worker_error_in
 from perdure.worker_runtime.rank.failure import is_user_code, place_of_error, user_place
-from perdure.worker_runtime.resume_check.source_files import SourceFiles
 from perdure.worker_runtime.shared.stacks import framework_call_of, library_call_of, main_thread_of
 
 SOURCE = "def call(function):\n    return function()\n"
@@ -84,11 +83,9 @@ def test_the_fork_server_notices_an_edit(checkout):
     assert files.first_edited() == layers.__file__
 
 
-def test_a_rank_reports_the_versions_of_its_files(checkout):
-    layers = importlib.import_module("megatron.core.layers")
-    reports = []
-    SourceFiles().report(Enter(1, 0, 2, 0, 1, "", 0, "job"), reports.append)
-    assert any(layers.__file__ in report.digests for report in reports)
+def test_compiled_code_depends_on_the_versions_of_its_files(checkout):
+    importlib.import_module("megatron.core.layers")
+    assert "megatron.core.layers" in module_versions()
 
 
 def dump_of(*files):

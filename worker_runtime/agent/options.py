@@ -7,9 +7,11 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from ...protocol.frameworks import framework_of
 from ...protocol.host.gpus import torch_has_rocm
 from ...protocol.messages.controller_agent import ExplicitSetting
 from ...protocol.names import AgentName
+from ...protocol.reports.kept_code import Launch
 from ...protocol.settings import Settings
 from ..shared.environment_rules import Stack
 from .processes.rank_logs import LogOptions
@@ -91,6 +93,8 @@ class AgentOptions:
     """The IP address at which other nodes reach this one; empty for that of the route to the controller."""
     import_advice: str = ""
     """See `Hello`."""
+    command_digest: str = ""
+    """See `Launch.digest`."""
     environ: dict[str, str] = field(default_factory=lambda: dict(os.environ))
 
     def command_of(self, local_rank: int) -> list[str]:
@@ -105,6 +109,10 @@ class AgentOptions:
     @property
     def local_ranks(self) -> range:
         return range(self.first_index, self.first_index + self.slots)
+
+    @property
+    def launch(self) -> Launch:
+        return Launch(self.command_digest, framework_of(self.command), self.is_unmodified, self.is_framework_detected)
 
     @property
     def program(self) -> str:

@@ -13,6 +13,7 @@ from ...protocol.run_files.editions import EDITION
 from ...protocol.settings import Settings
 from ..shared.environment_rules import TORCHRUN_DEFAULTS, describe_defaults, nccl_defaults, too_few_gpus
 from ..shared.stderr import ROUTED_OUTPUT
+from ..startup.kept_files import KEPT_CODE
 from .options import AgentOptions
 from .processes.rank_logs import ERROR_FILE
 
@@ -29,7 +30,8 @@ class RankEnvironment:
         if options.logs.has_streams or options.logs.shown:
             ours[ROUTED_OUTPUT] = "1"
         self._common = {**threads, **options.environ, **ours}
-        self._common.pop(EDITION, None)  # a rank of another job may have launched this one
+        for name in (EDITION, KEPT_CODE):  # a rank of another job may have launched this one
+            self._common.pop(name, None)
         if options.command[1:2] != ("-u",):
             # Python would hold back what it prints to a pipe, and lose it when the rank is killed.
             self._common.setdefault("PYTHONUNBUFFERED", "1")

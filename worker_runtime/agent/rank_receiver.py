@@ -42,7 +42,6 @@ from ...protocol.messages.controller_agent import Delivered, SlotPhase
 from ...protocol.names import Slot
 from ...protocol.optional.parts import PartFailure
 from ...protocol.reports.first_vote import FirstVote
-from ...protocol.reports.loaded_code import LoadedCode
 from ...protocol.reports.model_hash import HashedParameters, ModelHash
 from ...protocol.reports.observation import ResumeEvidence
 from ...protocol.reports.restore import RestoreReport
@@ -129,7 +128,6 @@ class RankReceiver:
             case (
                 StepFaultReport()
                 | LossReport()
-                | LoadedCode()
                 | RestartRequest()
                 | ScriptSettings()
                 | FrameworkCheckpoint()

@@ -254,6 +254,7 @@ class Agent:
         with trio.move_on_after(DELIVERY_S):
             while self._ranks.processes:  # checkpoint writers outlive their ranks to delete incomplete files
                 await self._context.changed.wait()
+        await self._ranks.kept_code.finish()
         await self._daemon.finish()
         kept = await self._daemon.remove_private_directory()
         if kept is not None and self._machine.job.is_leaving:  # the job may have no last line that names it
@@ -355,6 +356,7 @@ class Agent:
             group=options.group,
             given=options.given,
             program=options.program,
+            launch=options.launch,
             arguments=arguments_of(options.command),
             is_evictable=options.evictable,
             framework=framework_of(options.command),
@@ -416,7 +418,7 @@ class Agent:
         if directive.phase is Phase.END and not directive.awaits_copy:
             self._controllers.job_ended = True
         self._do(self._machine.directed(incarnation, directive, time.monotonic()))
-        self._ranks.follow_edition(self._machine.directive.edition)
+        self._ranks.follow_edition(self._machine.directive)
         self._daemon.adopt_orders()
         if self._machine.directive.awaits_copy:
             self._awaits_copy.set()

@@ -19,12 +19,11 @@ from ...protocol.messages.agent_rank import (
     ToRank,
 )
 from ...protocol.messages.codec import encode_rank
-from ...protocol.messages.controller_agent import ExitRecord, Phase
+from ...protocol.messages.controller_agent import Directive, ExitRecord, Phase, SlotPhase
 from ...protocol.messages.log_line import LogLine
 from ...protocol.names import LISTEN_ADDRESS, NO_ROUND, RESERVE, STORE_SECRET, Slot
 from ...protocol.reports.observation import OBSERVED
 from ...protocol.reports.position import Position
-from ...protocol.run_files.editions import EDITION, Edition
 from ...protocol.run_files.keys import store_secret
 from ...protocol.settings import OFF, Settings
 from ...protocol.transport.wire import listen_address
@@ -33,6 +32,7 @@ from ..shared.environment_rules import Environ
 from ..shared.stacks import library_call_of
 from .context import AgentContext
 from .first_store import FirstStore
+from .kept_code.editions import KeptCode
 from .machine.actions import HoldPort, KillProcess, LocateRank, LogLingering, SendToRank, SlotAction, Spawn
 from .machine.exit_policy import SPAWN_CANCELLED, spawn_failed
 from .machine.fatal_error import fatal_error_of
@@ -90,11 +90,13 @@ class RankSupervisor:
         """The signal with which unmodified scripts are asked to stop: the last one that this agent received."""
         self._spawning: dict[Slot, trio.CancelScope] = {}
         """Cancels the start of a process, for each slot in which one is being started."""
+        self._have_edition: set[Slot] = set()
+        """The slots in `_spawning` whose process has its environment already."""
         self._ports: dict[Slot, HeldPort] = {}
         """The ports that are reserved for slots without a process."""
         self._cpus: dict[int, list[int]] = {}
         """The CPUs to which each local rank is bound, if any."""
-        self._edition = 0
+        self.kept_code = KeptCode(context)
         self._may_start = trio.Event()
         self._first_store = FirstStore()
         self._writers = KeptWriters(lambda text: context.log(LogLine.of(CheckpointsEvent(text))))
@@ -125,15 +127,19 @@ class RankSupervisor:
             self._context.log(line)
         self.forks.environ = dict(self.environment.base)
 
-    def follow_edition(self, id: int) -> None:
-        """Start further processes with the edition `id`."""
-        if id in (0, self._edition):
+    def follow_edition(self, directive: Directive) -> None:
+        """Start further processes with the code that `directive` names."""
+        if not self.kept_code.follow(directive):
             return
-        self._edition = id
-        if self._job.settings.keep_code:
-            edition = Edition.in_run_directory(self._context.options.run_dir, id)
-            self.environment.add({EDITION: str(edition.directory)})
+        self.environment.add(self.kept_code.variables)
         self.forks.start_over(self.environment.base)
+        # The controller replaces all processes that it knows of, but it may not have heard of the newest ones.
+        for slot in self._have_edition:
+            self._spawning[slot].cancel()
+        for slot, process in self.processes.items():
+            local = self._machine.slots[slot]
+            if local.phase is SlotPhase.STARTING and local.generation == process.generation and not local.killing:
+                process.kill_at_once()
 
     # ---- actions ----------------------------------------------------------------------------------------------
 
@@ -186,6 +192,7 @@ class RankSupervisor:
             record = spawn_failed(text)
         finally:
             del self._spawning[action.slot]
+            self._have_edition.discard(action.slot)
         if process is None:
             self._context.do(self._machine.exited(action.slot, action.generation, record, -1, time.monotonic()))
             return
@@ -212,8 +219,11 @@ class RankSupervisor:
         rank = int(variables.get("RANK", index))
         log.assign(round, rank)
         await log.create_directory()
+        of_edition = await self.kept_code.prepare_process()
+        self._have_edition.add(action.slot)
         environ = {
             **self.environment.base,
+            **of_edition,
             **variables,
             **self._detection_variables(action),
             **self._store_variables(),

@@ -27,7 +27,6 @@ from ..collectives.teardown import await_released
 from ..collectives.timed_calls import Hook
 from ..identity import install_patches, same_run
 from ..results.validation import Results
-from ..resume_check.source_files import SOURCE_FILES
 from ..shared import beat_page as beats
 from ..shared.stderr import print_line
 from ..shared.threads import is_main_thread
@@ -295,7 +294,6 @@ class _SupervisedCall:
         self._link.open()
         # A later import may depend on what the script has done before it, such as a patch of another library.
         end_recording()
-        SOURCE_FILES.scan()  # a hot spare keeps this code, although the files may change before its first round
 
     def _close(self) -> None:
         runtime = self._runtime

@@ -5,8 +5,8 @@ a loop. The `StepCycle` reports where the steps end. A hand-written loop's step 
 boundary of `Round.update`, or at a backward pass that follows an update (`rank/script_calls.py`).
 
 Only the round that has saved a checkpoint records its next steps, because two resumes could be wrong in the same way.
-The same records show whether the loss is finite (`losses.py`), and the same moments serve to report the loaded code
-(`source_files.py`). A rank imports this module before it has torch.
+The same records show whether the loss is finite (`losses.py`).
+A rank imports this module before it has torch.
 """
 
 import sys
@@ -27,7 +27,6 @@ from ...protocol.divergence import LossReport
 from ...protocol.host.text import clean, shortened
 from ...protocol.messages.agent_rank import Enter
 from ...protocol.optional.switches import RESUME_CHECK
-from ...protocol.reports.loaded_code import LoadedCode
 from ...protocol.reports.resume_check import STEPS_COMPARED, Comparison, Evidence, ResumeCheck
 from ...protocol.run_files.editions import edition_of_process
 from ...protocol.settings import Settings
@@ -36,7 +35,6 @@ from .comparing import StepComparison, compare, has_same_batch, is_evidence, wei
 from .losses import LossWatch
 from .records import POLL_S, Conditions, Defer, Entry, Kind, RecordFile, native_id
 from .setup_files import SETUP_FILES
-from .source_files import SOURCE_FILES
 
 if TYPE_CHECKING:
     from .recorder import Draft, Recorder
@@ -99,7 +97,6 @@ class RoundCheck:
         self._recorder: Recorder | None = None
         self._hooks = ExitStack()
         self._is_frozen = False
-        self._has_ended_step = False
         self._followed: list[_Followed] = []
         self._after_boundary: dict[int, Draft] = {}
         """The step that a rescue would save, with the draft of the next one."""
@@ -126,7 +123,7 @@ class RoundCheck:
         self,
         enter: Enter,
         settings: Callable[[], Settings],
-        send: Callable[[ResumeCheck | LossReport | LoadedCode], None],
+        send: Callable[[ResumeCheck | LossReport], None],
         defer: Defer = lambda root, name, content: None,
     ) -> None:
         """Become the check of this process. See `RecordFile` for `settings` and `defer`."""
@@ -137,7 +134,6 @@ class RoundCheck:
         self._losses = LossWatch(enter, send)
         self.is_open = True
         RoundCheck.current = self
-        self._report_code()
         self._open_records(settings, defer)
 
     @RESUME_CHECK.local()
@@ -167,10 +163,6 @@ class RoundCheck:
         self._recorder = None
         self._followed = []
         self._after_boundary = {}
-
-    @_guarded
-    def _report_code(self) -> None:
-        SOURCE_FILES.report(self._enter, self._send)
 
     # ---- losses that are not finite -------------------------------------------------------------------------------
 
@@ -213,7 +205,6 @@ class RoundCheck:
         from .recorder import Recorder  # the trainer has imported torch by now
 
         self.is_after_training = False
-        self._report_code()
         self.stop_recording()
         self._hooks.close()
         SETUP_FILES.end_setup()
@@ -304,9 +295,6 @@ class RoundCheck:
     @_guarded
     def finish_record(self, step: int) -> None:
         """Compare the step if it is repeated, and begin the next record. Further calls for the step do no harm."""
-        if not self._has_ended_step:  # the first step may have imported further modules
-            self._has_ended_step = True
-            self._report_code()
         self._losses.poll()
         recorder = self._recorder
         if recorder is not None and recorder.draft.has_begun:

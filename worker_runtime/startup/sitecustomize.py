@@ -4,6 +4,7 @@ The interpreter runs this module before the script, because the agent prepends i
 removes the directory again, runs the `sitecustomize` that it shadowed, and installs a recording finder in
 `sys.meta_path`. That reports each import to the agent until the first restart barrier (`rank/preloading/imports.py`).
 An unmodified script never reaches that barrier, and is also observed (`observing.py`).
+Before all that, the process begins to run the job's kept code (`keeping.py`).
 
 The fork server replays the recorded imports (see `agent/processes/preload.py`). Imports made by the user's modules are
 recorded. Imports made by a library are not, because importing the library repeats them.
@@ -35,6 +36,9 @@ CHECKOUTS = ("megatron",)
 LIMIT = 10_000
 """The maximum number of recorded imports. A script may look up a missing module repeatedly."""
 
+_SPELLINGS = (os.path.abspath, os.path.realpath)
+"""An environment may be reached through a symbolic link, and its packages may be links too, as with Spack or uv."""
+
 Changes = list[tuple[bytes, bytes | None]]
 """Environment variables with their new values. None means deleted."""
 
@@ -65,11 +69,12 @@ class ImportWatch:
         directories = [os.path.dirname(os.__file__), *site.getsitepackages(), site.USER_SITE or ""]
         # `.pth` files have added their entries to `sys.path` by now, whereas the script's directory comes later.
         entries = {*self._base, *os.environ.get("PYTHONPATH", "").split(os.pathsep)}
-        directories += [place for entry in entries for place in _installed(entry)]
+        directories += [place for entry in entries for place in installed_in(entry)]
         # perdure's adapters and loops are libraries in an editable install too.
         runtime = os.path.join(os.path.dirname(__file__), os.pardir)
         directories += [os.path.join(runtime, os.pardir, "integrations"), os.path.join(runtime, "training")]
-        self._directories = tuple(os.path.realpath(directory) + os.sep for directory in directories if directory)
+        spellings = (spell(directory) for directory in directories if directory for spell in _SPELLINGS)
+        self._directories = tuple(directory + os.sep for directory in spellings)
 
     def find_spec(self, fullname: str, path: object, target: object = None) -> None:
         """Record the import of `fullname`, and leave it to the other finders."""
@@ -164,7 +169,9 @@ class ImportWatch:
         origin = getattr(spec, "origin", None) or next(
             iter(getattr(spec, "submodule_search_locations", None) or ()), ""
         )
-        return origin in ("built-in", "frozen") or (os.path.realpath(origin) + os.sep).startswith(self._directories)
+        if origin in ("built-in", "frozen"):
+            return True
+        return any((spell(origin) + os.sep).startswith(self._directories) for spell in _SPELLINGS)
 
     def _why_not_replayable(self) -> str:
         """Return why the fork server could not replay an import made now, or an empty string if it could."""
@@ -227,7 +234,7 @@ def _added_ahead(path: list[str], base: list[str]) -> list[str] | None:
     return ahead if matched == len(base) else None
 
 
-def _installed(entry: str) -> list[str]:
+def installed_in(entry: str) -> list[str]:
     """Return the library directories and files in an entry of `sys.path`, such as one from a cluster's `module load`.
 
     A `pip install --target` directory may also hold the user's modules, so only its installed packages count.
@@ -312,17 +319,18 @@ def _ignore_warning_signals() -> None:
             _signal.signal(number, _signal.SIG_IGN)
 
 
-def _observe() -> None:
-    path = os.path.join(os.path.dirname(__file__), "observing.py")
+def _execute(name: str) -> None:
+    path = os.path.join(os.path.dirname(__file__), name)
     with open(path, "rb") as file:
-        exec(compile(file.read(), path, "exec"), {"__name__": "perdure.startup"})
+        exec(compile(file.read(), path, "exec"), {"__name__": "perdure.startup", "__file__": path})
 
 
-if os.environ.get("PERDURE_RANK_FD"):
+if __name__ == "sitecustomize" and os.environ.get("PERDURE_RANK_FD"):
     _ignore_warning_signals()
     try:
         _run_shadowed_sitecustomize()
     finally:
+        _execute("begin_keeping.py")
         if "PERDURE_OBSERVED" in os.environ:
-            _observe()
+            _execute("observing.py")
         sys.meta_path.insert(0, ImportWatch())

@@ -35,7 +35,7 @@ from ..state.job_state import JobState
 from ..state.phase import ENDING, JobPhase
 from ..state.roster import AgentRecord
 from ..state.round import RoundState
-from . import first_step
+from . import first_step, kept_code
 
 _PHASES: dict[JobPhase, Phase] = {
     JobPhase.FORMING: Phase.HOLD,
@@ -74,6 +74,8 @@ def changed_directives(job: JobState) -> list[SendDirective]:
             directive = _with_slot_orders(directive, job.round, agent)
         if may_have_daemon_orders or agent.node in tables:
             directive = _with_daemon_orders(directive, job, agent)
+        if name in job.editions.first_agents or name in job.editions.lacking:
+            directive = replace(directive, code_orders=kept_code.own_orders(job, name, shared.code_orders))
         if job.sent.get(name) != directive:
             job.sent[name] = directive
             commands.append(SendDirective(name, directive))
@@ -103,7 +105,7 @@ def _shared(job: JobState) -> Directive:
         probed=job.file_systems.concluded,
         is_stalled=job.file_systems.suspends_timeouts,
         awaits_copy=job.final_copy.is_active,
-        edition=job.editions.id,
+        code_orders=kept_code.shared_orders(job),
     )
     round = job.round
     if phase is Phase.HOLD and job.preview is not None and not round.assignments:

@@ -11,7 +11,6 @@ from ....protocol.host.text import counted
 from ....protocol.log_events.faults import AgentLostEvent
 from ....protocol.log_events.processes import AgentsEvent, AgentStatusEvent, IsolatedEvent, LinkEvent
 from ....protocol.messages.controller_agent import PROTOCOL_VERSION, Hello
-from ..policies.processes import editions
 from ..saves import ledger, orders
 from ..state import wording
 from ..state.commands import Accept, Refuse
@@ -19,7 +18,7 @@ from ..state.events import Attached, LinkLost, Orphaned, Silent, Tick
 from ..state.job_state import JobState
 from ..state.phase import ENDING, JobPhase, Timer
 from ..state.roster import AgentRecord
-from . import configuration, intake, losses, silent_nodes, sizing
+from . import configuration, intake, kept_code, losses, silent_nodes, sizing
 
 RETURN_S = 3.0
 """How long agents on the failed controller's node may take to find the new controller."""
@@ -51,7 +50,7 @@ def attached(job: JobState, event: Attached) -> None:
         )
         job.log(AgentLostEvent(text, level="error", host=known.host))
     agent, replaced = job.roster.admit(hello)
-    editions.on_agent(job, hello.program)
+    kept_code.on_agent(job, agent.name, hello.launch)
     job.preventive.forget(replaced)
     orders.agent_attached(job, agent, is_new=known is not agent)
     intake.lose_slots(job, replaced, FaultKind.AGENT_LOST, f"agent {agent.name} was replaced by another process")

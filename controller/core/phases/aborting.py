@@ -9,7 +9,7 @@ from ..policies import round_summary
 from ..policies.diagnosis import debuggers, file_systems, hangs, learned_limits
 from ..policies.nodes import bad_ports, node_health, sit_outs, stalled_nodes
 from ..policies.placement import resizing
-from ..policies.processes import failed_imports, process_replacement, unkillable
+from ..policies.processes import editions, failed_imports, process_replacement, unkillable
 from ..policies.results import rerun_elsewhere, resume_checks, suspects
 from ..policies.retries import bad_steps, escalation, giving_up, optional_parts, stage_warm_up, teardown_hangs
 from ..policies.stops import stopping
@@ -164,6 +164,7 @@ def _charge_failure(job: JobState, round: RoundState) -> bool:
     is_retry = cause.kind is FaultKind.RESUME_DIFFERS or optional_parts.grant_free_restart(job, cause)
     is_excused = is_retry or carried_writes.excuses(job, cause) or resizing.return_to_saved_size(job, cause)
     is_excused = is_excused or silent_nodes.excuses(job, blame)
+    is_excused = is_excused or editions.go_back_after_round(job, cause)
     is_move = cause.error == UNWRITABLE_SAVE
     if is_excused or is_move or job.budget.excuses(cause) or operator_rollback.undo_if_to_blame(job, blame):
         # Mark all ranks as charged, so that `planning.py` does not charge this round's late reports either.

@@ -2,16 +2,35 @@
 
 import msgspec
 
+from ....protocol.reports.kept_code import Launch
+
 
 class Edition(msgspec.Struct, frozen=True, omit_defaults=True):
     """The files that a job has taken.
 
     id: The Unix time in milliseconds at which the edition began.
-    programs: The commands of the agents that have run it, as in `Hello.program`.
+    launches: The commands of the agents that have run it.
+    digests: Those of the kept files, by path. They serve the nodes that do not find the files in their run directory.
     """
 
     id: int
-    programs: tuple[str, ...] = ()
+    launches: tuple[Launch, ...] = ()
+    digests: dict[str, int] = {}
+
+    def launch_with(self, digest: str) -> Launch | None:
+        return next((launch for launch in self.launches if launch.digest == digest), None)
+
+
+class Reload(msgspec.Struct):
+    """A reload that may still fail.
+
+    before: The edition to which the job then returns.
+    progress: How far the job had come; see `editions._progress`.
+    """
+
+    before: Edition
+    progress: tuple[int, int, int]
+    has_failed: bool = False
 
 
 class Editions(msgspec.Struct):
@@ -20,8 +39,11 @@ class Editions(msgspec.Struct):
     current: Edition | None = None
     """Until the first agent has joined, that of the previous attempt, if this one may be its requeue."""
     is_chosen: bool = False
-    before_reload: Edition | None = None
-    """The edition to which the job returns if its latest reload fails."""
+    reload: Reload | None = None
+    first_agents: list[str] = []
+    """The agents that store files at once."""
+    lacking: set[str] = set()
+    """The agents that have asked for the digests."""
     ends_with_attempt: bool = False
     """Whether a person has stopped the job, so that the next attempt takes the present files."""
 
@@ -29,6 +51,14 @@ class Editions(msgspec.Struct):
     def id(self) -> int:
         return 0 if self.current is None else self.current.id
 
+    def next_id(self, wall_s: float) -> int:
+        """Return the ID of an edition that begins at the Unix time `wall_s`."""
+        return max(round(1000 * wall_s), self.id + 1)
+
     @property
     def for_next_attempt(self) -> Edition | None:
-        return None if self.ends_with_attempt else self.current
+        if self.ends_with_attempt:
+            return None
+        if self.reload is not None and self.reload.has_failed:
+            return self.reload.before
+        return self.current

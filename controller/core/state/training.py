@@ -28,16 +28,6 @@ class Losses(msgspec.Struct):
     """A durable checkpoint whose deletion waits for a loss, and the newer checkpoint that this loss must follow."""
 
 
-class CodeVersions(msgspec.Struct):
-    """The versions of the user's source files; see `policies/processes/edited_code.py`."""
-
-    first_round: int = 0
-    """The first round after the latest `perdure reload`."""
-    known: dict[str, tuple[int, int]] = {}
-    """For each path, the latest digest and the round that first loaded it."""
-    edited: set[str] = set()
-
-
 class TrainingState(msgspec.Struct):
     """The job's training, and the evidence from which it is identified before the first round."""
 
@@ -72,7 +62,6 @@ class TrainingState(msgspec.Struct):
     leftovers: dict[str, tuple[Leftover, ...]] = {}
     """What each node has reported, until the job has formed."""
     losses: Losses = msgspec.field(default_factory=Losses)
-    code: CodeVersions = msgspec.field(default_factory=CodeVersions)
     remarks: Remarks = {}
     """What the job's last line adds about the result; see `protocol/remarks.py`."""
     skips: tuple[Skip, ...] = ()

@@ -10,6 +10,7 @@ from perdure.controller.journal.journal import Journal
 from perdure.controller.journal.run_directory import RunDirectory, attempt_number
 from perdure.controller.log.logbook import Logbook
 from perdure.protocol.control.operator_request import Action
+from perdure.protocol.reports.kept_code import Launch
 
 from ..core.harness import CoreHarness
 from ..core.harness_with_operator import OperatedHarness
@@ -27,7 +28,7 @@ def keeps_edition(path, first, code, **hello):
     second = CoreHarness((2,), past=past_of(run, logbook), wall=5000.0)
     logbook.close()
     second.do(Attached(second.hello("n0", **hello)))
-    return second.order("n0").edition == first.state.editions.id
+    return second.order("n0").code_orders.edition == first.state.editions.id
 
 
 @pytest.mark.parametrize(
@@ -38,7 +39,7 @@ def test_the_end_of_an_attempt_decides(tmp_path, code, is_kept):
 
 
 def test_another_command_takes_the_present_files(tmp_path):
-    assert not keeps_edition(tmp_path, OperatedHarness().open(), 75, program="train.py 0123")
+    assert not keeps_edition(tmp_path, OperatedHarness().open(), 75, launch=Launch("another"))
 
 
 @pytest.mark.parametrize("code", [75, 143])
@@ -50,11 +51,11 @@ def test_the_attempt_after_an_operators_stop_takes_the_present_files(tmp_path, c
 
 def test_a_restart_keeps_the_edition_and_a_reload_begins_one_that_a_requeue_keeps(tmp_path):
     core = OperatedHarness().open()
-    launched = core.order("n0").edition
+    launched = core.order("n0").code_orders.edition
     core.restart()
-    assert core.order("n0").edition == launched
+    assert core.order("n0").code_orders.edition == launched
     core.ask(Action.RELOAD)
     core.fault("n0/0")
     core.gate(*core.seats)
-    assert core.order("n0").edition > launched
+    assert core.order("n0").code_orders.edition > launched
     assert keeps_edition(tmp_path, core, 75)

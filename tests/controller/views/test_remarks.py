@@ -14,12 +14,12 @@ from perdure.protocol.remarks import Topic
 from ..core.harness import CoreHarness
 from ..synthetic_history import START, running
 
-REMARK = "[red]losses.py was edited"
+REMARK = "[red]state was dropped"
 
 
 def test_a_remark_makes_the_last_line_a_warning_and_leaves_the_exit_code():
     core = CoreHarness().form()
-    core.job.state.training.remarks[Topic.EDITED_CODE] = REMARK
+    core.job.state.training.remarks[Topic.DROPPED_STATE] = REMARK
     core.returns(*core.seats)
     for slot in core.states:
         core.gone(slot, 0)
@@ -29,7 +29,7 @@ def test_a_remark_makes_the_last_line_a_warning_and_leaves_the_exit_code():
 
 def test_the_views_and_the_last_notification_show_the_remarks_of_an_ended_job(tmp_path):
     past = running(tmp_path)
-    past.job.state.training.remarks[Topic.EDITED_CODE] = REMARK
+    past.job.state.training.remarks[Topic.DROPPED_STATE] = REMARK
     past.complete(0)
     model = past.model()
     for view in (status_screen, summary):
@@ -38,7 +38,7 @@ def test_the_views_and_the_last_notification_show_the_remarks_of_an_ended_job(tm
             console.print(view(model))
         assert REMARK in captured.get()
     assert REMARK in render_page(model, "1")
-    assert status_record(model)["remarks"] == {"edited_code": REMARK}
+    assert status_record(model)["remarks"] == {"dropped_state": REMARK}
     (end,) = NotificationFinder(START - 1, is_first=False).news(model)
     assert REMARK in end.text
 

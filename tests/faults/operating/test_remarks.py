@@ -6,23 +6,20 @@ import sys
 import pytest
 
 from ...mentions import Mentions
-from ..harness import SCRIPT
 
 pytestmark = pytest.mark.fault
 
 DIVERGING = """
-import pathlib, torch
-import scaling
+import torch
 
 model = torch.nn.Linear(4, 1)
 optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
 for step, _ in perdure.steps(int(os.environ["STEPS"]), model=model, optimizer=optimizer):
-    if step == 19 and not has_flag("edited"):
-        set_flag("edited")
-        pathlib.Path(scaling.__file__).write_text("FACTOR = 25")
+    if step == 19 and not has_flag("failed"):
+        set_flag("failed")
         raise OSError("a read has failed")
     optimizer.zero_grad()
-    (model(torch.ones(4)) * scaling.FACTOR).sum().backward()
+    model(torch.ones(4)).sum().backward()
     if step == 10:  # its own loss is finite, but its checkpoint is ruined
         model.weight.grad.fill_(float("nan"))
     optimizer.step()
@@ -55,20 +52,6 @@ def train(round):
 train()
 """
 
-UNMODIFIED = """
-import torch
-
-weight = torch.ones(1, requires_grad=True)
-optimizer = torch.optim.SGD([weight])
-for _ in range(3):
-    weight.sum().backward()
-    optimizer.step()
-if not RESTART:
-    with open(__file__, "a") as script:
-        script.write("pass")
-    os.kill(os.getpid(), signal.SIGKILL)
-"""
-
 
 def remarks(job):
     assert job.wait_end() == 0
@@ -78,23 +61,20 @@ def remarks(job):
     return found
 
 
-def test_the_last_good_checkpoint_outlasts_a_restart_with_an_edit_and_the_next_job(launch, tmp_path):
+def test_the_last_good_checkpoint_outlasts_a_restart_and_the_next_job(launch, tmp_path):
     def train(steps, **knobs):
-        source = f"sys.path.append({str(tmp_path)!r})" + DIVERGING
         saves = {"save": tmp_path / "save", "save_interval": 5, "most_recent_k": 2, "on_busy": "wait"}
         command = (sys.executable, "-m", "perdure.integrations.attach", "loop", "train.py")
-        return launch(source, nproc=1, command=command, env={"STEPS": str(steps)}, **saves, **knobs)
+        return launch(DIVERGING, nproc=1, command=command, env={"STEPS": str(steps)}, **saves, **knobs)
 
-    (tmp_path / "scaling.py").write_text("FACTOR = 1")
     diverged = Mentions("step 11", "step 5")
     job = train(25)
-    assert remarks(job) == {"diverged": diverged, "edited_code": Mentions("(scaling.py)")}
+    assert remarks(job) == {"diverged": diverged}
     assert [line["text"] for line in job.log("diverged")] == [Mentions("step 11", "perdure rollback")]
 
     assert remarks(train(35)) == {"diverged": diverged}
     assert sorted(int(path.name[5:]) for path in (tmp_path / "save").glob("iter_*")) == [5, 30, 35]
 
-    (tmp_path / "scaling.py").write_text("FACTOR = 1")
     assert remarks(train(8, ckpt_step=5)) == {}
 
 
@@ -104,7 +84,3 @@ def test_a_device_that_was_corrected_twice_gives_way_to_a_spare_without_a_lost_s
     steps = job.events("step", rank=1)
     assert [event.more["step"] for event in steps] == list(range(1, len(steps) + 1))
     assert steps[-1].slot == "n0/2"
-
-
-def test_an_edit_of_a_script_without_perdures_loop_is_named_too(launch):
-    assert remarks(launch(UNMODIFIED, head=SCRIPT, nproc=1)) == {"edited_code": Mentions("(train.py)")}

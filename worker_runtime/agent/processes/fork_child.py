@@ -45,6 +45,7 @@ from contextlib import contextmanager, suppress
 from typing import Any, NamedTuple
 
 from ...shared.late_imports import is_late
+from ...startup.kept_files import BEGIN_KEEPING, KEPT_CODE
 from .driver_calls import is_driver_initialized
 from .gpu_queries import INITIALISES_CUDA, GpuQueries, Initialization
 from .preloaded_files import PreloadedFiles
@@ -73,7 +74,6 @@ all its locks across a fork and switch the thread off in the child, whose own th
 THREAD_NAME_S = 0.2
 """How long a new thread may take to set its name."""
 MODULE_SUFFIXES = tuple(importlib.machinery.all_suffixes())
-SOURCE_FILES_MODULE = "perdure.worker_runtime.resume_check.source_files"
 COMPILER = "torch._inductor.compile_fx"
 """The module that `torch.compile` imports when it wraps a function."""
 COMPILER_HASHES = (("torch._inductor.codecache", "torch_key"), ("torch._inductor.runtime.triton_compat", "triton_key"))
@@ -103,7 +103,7 @@ def target_of(command: Sequence[str], cwd: str) -> PythonTarget | None:
         return PythonTarget(rest[1], is_module=True, unbuffered=unbuffered, arguments=tuple(rest[2:]))
     if not rest or rest[0].startswith("-") or not rest[0].endswith(".py"):
         return None
-    if not os.path.isfile(os.path.join(cwd, rest[0])):
+    if os.path.isdir(os.path.join(cwd, rest[0])):  # whereas a missing script may have been kept
         return None
     return PythonTarget(rest[0], is_module=False, unbuffered=unbuffered, arguments=tuple(rest[1:]))
 
@@ -137,6 +137,7 @@ def main() -> None:
     for number in (signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2):
         signal.signal(number, signal.SIG_IGN)  # schedulers send these to every process of the job
     sock = socket.socket(fileno=int(sys.argv[1]))
+    runpy.run_path(BEGIN_KEEPING)
     imports = Imports()
     request = _serve(sock, imports)
     if request is not None:
@@ -204,8 +205,6 @@ class Imports:
             rejection = self._import_base(step["module"]) if step["base"] else self._import_checked(step)
             if not rejection:
                 _prepare_compiler()
-            if SOURCE_FILES_MODULE in sys.modules:
-                sys.modules[SOURCE_FILES_MODULE].SOURCE_FILES.scan_preloaded()
             # Exclude the new objects from future collections, which would write to their pages and so make every fork
             # copy them. A collection before that would free almost nothing.
             gc.freeze()
@@ -213,7 +212,7 @@ class Imports:
             "rejection": rejection,
             "error": self._error,
             "has_queried_gpus": self._gpus.has_answered,
-            "is_editable": bool(self.files),
+            "is_editable": bool(self.files) and not os.environ.get(KEPT_CODE),
         }
 
     def _import(self, module: str) -> None:
@@ -413,8 +412,8 @@ def _hold(descriptor: int, slot: str, imports: Imports) -> Request:
     with suppress(Exception), socket.socket(fileno=descriptor) as sock:
         sock.settimeout(None)  # a library may have set a default timeout
         _show_title([f"perdure: successor of {slot}"])
-        with importlib.import_module("perdure.worker_runtime.rank.preloading.successor").starting_ahead():
-            data, descriptors, _, _ = socket.recv_fds(sock, LIMIT, 5)
+        importlib.import_module("perdure.worker_runtime.rank.preloading.successor").start_ahead()
+        data, descriptors, _, _ = socket.recv_fds(sock, LIMIT, 5)
         if data:
             request = Request(**json.loads(data), descriptors=descriptors)
             if not _shadowing(request, imports.paths):
@@ -628,7 +627,7 @@ def _execute(target: PythonTarget) -> None:
 def _run_script(path: str, main_module: types.ModuleType) -> None:
     loader = importlib.machinery.SourceFileLoader("__main__", path)
     main_module.__dict__.update(__file__=path, __loader__=loader, __cached__=None)
-    with open(path, "rb") as file:
+    with io.open_code(path) as file:  # this gives the kept version
         code = compile(file.read(), path, "exec", dont_inherit=True)
     exec(code, main_module.__dict__)
 

@@ -1,6 +1,6 @@
 """Notices an edit of a preloaded module that is not installed, such as one in a checkout of Megatron.
 
-A fresh process would run the edited code, so the fork server must import it again before it forks another rank.
+With `keep_code` off, a fresh process would run the edited code, so the fork server must import it again.
 """
 
 import os

@@ -37,6 +37,7 @@ from ....protocol.settings import Settings
 from ...shared.beat_page import W_AUTO, W_HANDLES_SIGTERM, W_TRAINER_PID, BeatPage
 from ...shared.death_watch import DeathWatch
 from ...shared.environment_rules import Environ
+from ...startup.kept_files import KEPT_CODE
 from .fork_child import target_of
 from .fork_server import ForkRefused, ForkServer
 from .oom import OomWatch
@@ -345,7 +346,7 @@ def _with_startup_code(
         if named:
             given["PERDURE_NAMED_MODULES"] = ",".join(named)  # `sitecustomize` removes it again
         return given, True
-    if OBSERVED in env and not needs_unset_pythonpath(command, env):
+    if (OBSERVED in env or env.get(KEPT_CODE)) and not needs_unset_pythonpath(command, env):
         return with_sitecustomize(env, WRAPPED_STARTUP), False  # a shell or another wrapper may start Python
     return env, False
 

@@ -5,11 +5,11 @@ Both run before the trainer learns of the stop, so they also protect a loop that
 
 import ast
 import os
+import pkgutil
 import sys
 import time
 import types
 from contextlib import suppress
-from importlib.machinery import PathFinder
 from pathlib import Path
 from typing import cast
 
@@ -87,7 +87,9 @@ def _missing_import() -> str:
 def _is_found(name: str) -> bool:
     """Whether a new process would find the module, for example in an archive or as a package."""
     package = sys.modules.get(name.rpartition(".")[0])
-    return PathFinder.find_spec(name.rpartition(".")[2], getattr(package, "__path__", None)) is not None
+    # Not `PathFinder`, which also finds the kept modules.
+    finders = filter(None, map(pkgutil.get_importer, getattr(package, "__path__", sys.path)))
+    return any(finder.find_spec(name.rpartition(".")[2]) is not None for finder in finders)
 
 
 def _imported_by(node: ast.stmt) -> list[str]:

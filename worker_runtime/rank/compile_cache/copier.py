@@ -12,9 +12,9 @@ from time import monotonic
 
 from ....protocol.host.notes import Note
 from ....protocol.patching.patches import PERMANENT
-from ...resume_check.source_files import SOURCE_FILES
 from . import inductor
 from .entries import CacheFile
+from .sources import module_versions
 from .store import Owner, Store
 from .transfer import Transfer
 
@@ -47,9 +47,8 @@ class Copier:
 
     def begin_compilation(self, run_dir: str, rank: int, world_size: int, *, note: Note) -> None:
         """Load the rank's code, if this is its first compilation in this process."""
-        SOURCE_FILES.scan()
         if self._transfer is None and self._is_supported and not inductor.are_caches_disabled():
-            store = Store(Path(run_dir), Owner(rank, world_size, _software(), _machine()), SOURCE_FILES.versions)
+            store = Store(Path(run_dir), Owner(rank, world_size, _software(), _machine()), module_versions)
             transfer = Transfer(store, inductor.cache_dir(), self._warn)
             has_loaded = transfer.load(with_graphs=inductor.are_graph_keys_complete())
             if has_loaded:

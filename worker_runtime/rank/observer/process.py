@@ -31,7 +31,6 @@ from ...collectives.method_hooks import after_method, before_method
 from ...collectives.waits import Waits
 from ...cpython.frames import callers
 from ...resume_check.setup_files import SETUP_FILES
-from ...resume_check.source_files import SOURCE_FILES
 from ...shared.beat_page import W_OBSERVED_PID, W_OBSERVED_ROUND, W_USES_NCCL, BeatPage
 from ...shared.threads import is_main_thread
 from ..failure import FaultFactory, chain, exit_status, report_secrets
@@ -137,9 +136,6 @@ class ScriptObserver:
         self._note_recovered()
         if not self._steps.is_training:
             report_gpu(self._agent.send)
-        # All processes of an unmodified script start together, so they load the same code.
-        if self._steps.taken == 1 and os.environ.get("RANK") == "0":
-            SOURCE_FILES.report_all(self._round, self._agent.send)
         if self._guard is not None and self._steps.taken == SETUP_STEPS + 1:
             self._guard.on_training()
 
@@ -230,7 +226,6 @@ def _exclude_from_compile(rules: ModuleType) -> None:
             callers.__module__,
             reset_switches.__module__,
             SETUP_FILES.__module__,
-            SOURCE_FILES.__module__,
             *(f"{__package__}.{name}" for name in _NOT_COMPILED),
         ):
             rules.add(name)

@@ -1,4 +1,4 @@
-"""Starts the observer in an unmodified script that a shell, another wrapper or a console script runs.
+"""Keeps the code of a script that a shell, another wrapper or a console script runs, and observes an unmodified one.
 
 After a call of `os.exec*` under `--framework`, it attaches the adapter instead (`integrations/attach/execs.py`).
 
@@ -48,10 +48,10 @@ def _run_shadowed_sitecustomize():
         sys.modules.setdefault("sitecustomize", ours)
 
 
-def _observe():
-    path = os.path.join(os.path.dirname(_HERE), "observing.py")
+def _execute(name=""):
+    path = os.path.join(os.path.dirname(_HERE), name)
     with open(path, "rb") as file:
-        exec(compile(file.read(), path, "exec"), {"__name__": "perdure.startup"})
+        exec(compile(file.read(), path, "exec"), {"__name__": "perdure.startup", "__file__": path})
 
 
 if __name__ == "sitecustomize":
@@ -60,4 +60,5 @@ if __name__ == "sitecustomize":
         _attach_framework()
     _run_shadowed_sitecustomize()
     if sys.hexversion >= 0x030B0000:
-        _observe()
+        _execute("begin_keeping.py")
+        _execute("observing.py")

@@ -5,6 +5,8 @@ several, the job's exit code does not depend on the order of arrival. `POLICY_CO
 ties go to the first slot.
 """
 
+from dataclasses import replace
+
 from .....protocol.exit_codes import POLICY_CODES, ExitCode
 from .....protocol.faults import FaultKind
 from .....protocol.log_events.faults import SlotEmptyEvent
@@ -13,7 +15,7 @@ from ...state import wording
 from ...state.job_state import Death, ExitCause, JobState
 from ...state.phase import ENDING, JobPhase
 from ...state.script_errors import is_deterministic_error
-from . import failed_imports, fixed_ranks, prologue
+from . import editions, failed_imports, fixed_ranks, prologue
 
 START_FAILURES_LIMIT = 2
 """How many consecutive failed starts a slot may have. After one more it stays empty."""
@@ -29,12 +31,18 @@ def decide(job: JobState) -> bool:
     phase = job.phase
     deaths = prologue.restart_after(job, job.deaths)
     job.deaths = []
+    deaths = [_excused(death) if editions.go_back_after_death(job, death) else death for death in deaths]
     exit_causes = [exit_cause for death in deaths if (exit_cause := _exit_cause_of(job, death)) is not None]
     if exit_causes:
         return _end(job, min(exit_causes))
     for death in deaths:
         _replace(job, death)
     return job.phase is not phase
+
+
+def _excused(death: Death) -> Death:
+    """Return a death that counts neither as a deliberate exit nor as a failed start."""
+    return replace(death, by_itself=False, given_up=True)
 
 
 def _end(job: JobState, exit_cause: ExitCause) -> bool:

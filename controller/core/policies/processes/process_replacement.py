@@ -16,7 +16,7 @@ from ...state.job_state import JobState
 from ...state.phase import JobPhase, Timer
 from ...state.recovery import FAILURES_LIMIT
 from ...state.roster import ALIVE, SlotRecord
-from . import edited_code, editions
+from . import editions
 
 
 def replace_failing_process(job: JobState) -> bool:
@@ -86,7 +86,6 @@ def replace_processes(job: JobState) -> bool:
         if job.script.has_own_group:
             job.script.awaits_settings = True
             job.script.megatron_save = ""
-        edited_code.note_reload(job)
         editions.note_reload(job)
     recovery.renewed_after = job.round.index
     for record in job.roster.slots():
