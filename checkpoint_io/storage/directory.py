@@ -11,18 +11,22 @@ from typing import BinaryIO
 
 from ...protocol.host.directory_trial import TRIAL, check_writable
 from ...protocol.host.files import (
+    FULL,
     delete_tree,
     free_space,
     new_file,
     read_at,
     remove_file,
     rename_durably,
+    reserve,
     sync_directory,
     write_all,
     write_atomic,
 )
 from ...protocol.host.limited_reads import RECORD_LIMIT, read_limited
+from ...protocol.host.mounts import mount_of
 from ...protocol.host.text import clean, size
+from ..memory_budget import MEMORY_KINDS
 from .claim_file import LockedClaimFile
 from .interface import (
     ClaimFile,
@@ -40,6 +44,9 @@ THREADS = 8
 
 _LINK_PREFIX = "save="
 """Begins a note that is stored as a symbolic link, so that other programs do not follow the link."""
+
+LARGEST_TRIAL_BYTES = 128 << 30
+"""A file of a parallel file system may have to fit on one target, so the failure of a larger one proves nothing."""
 
 
 class DirectoryStorage:
@@ -218,14 +225,35 @@ class DirectoryStorage:
             with tempfile.TemporaryFile(dir=self._path, prefix=TRIAL, buffering=0) as file:
                 file.write(bytes(4096))
                 os.fsync(file.fileno())
-            space = os.statvfs(self._path)
+            free_bytes = free_space_below(self._path, needed_bytes)
         except OSError as error:
             return f"{self._path}: {error.strerror}"
-        free_blocks = space.f_bavail if os.geteuid() else space.f_bfree
-        free_bytes = free_blocks * space.f_frsize
-        if 0 < free_bytes < needed_bytes:  # some file systems always report 0
+        if free_bytes is not None:
             return f"{self._path} has {size(free_bytes)} free, and the last checkpoint took {size(needed_bytes)}"
         return None
+
+
+def free_space_below(directory: Path, needed_bytes: int) -> int | None:
+    """Return the free bytes in `directory` if it is certain that `needed_bytes` do not fit. Raises OSError.
+
+    In a project's directory, Lustre, XFS and ext4 report the soft quota, beyond which writes still succeed. So only
+    a reservation that fails is proof.
+    """
+    space = os.statvfs(directory)
+    free_blocks = space.f_bavail if os.geteuid() else space.f_bfree
+    free_bytes = free_blocks * space.f_frsize
+    if not space.f_blocks or free_bytes >= needed_bytes:
+        return None
+    mount = mount_of(directory.resolve())
+    if mount is not None and mount.kind in MEMORY_KINDS:
+        return free_bytes  # a reservation would take the trainer's memory
+    try:
+        with tempfile.TemporaryFile(dir=directory, prefix=TRIAL, buffering=0) as file:
+            reserve(file.fileno(), 0, min(needed_bytes, LARGEST_TRIAL_BYTES))
+    except OSError as error:
+        if error.errno in FULL:
+            return free_bytes
+    return None
 
 
 def write_new_file(path: Path, contents: Iterable[bytes]) -> None:

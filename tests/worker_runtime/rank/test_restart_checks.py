@@ -1,6 +1,7 @@
 """A rank's checks before a planned restart."""
 
 import sys
+import tempfile
 import types
 
 from perdure.worker_runtime.rank.commands.restart_checks import uncompilable, unwritable
@@ -8,7 +9,8 @@ from perdure.worker_runtime.rank.commands.restart_checks import uncompilable, un
 
 def test_a_directory_must_be_writable_and_have_room(tmp_path):
     assert (unwritable(str(tmp_path), 1), list(tmp_path.iterdir())) == ("", [])
-    assert "free" in unwritable(str(tmp_path), 1 << 62)
+    with tempfile.TemporaryDirectory(dir="/dev/shm") as memory:
+        assert "free" in unwritable(memory, 1 << 62)
     (tmp_path / "file").touch()
     assert "Not a directory" in unwritable(str(tmp_path / "file" / "saves"), 0)
 

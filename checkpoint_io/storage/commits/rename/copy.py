@@ -1,6 +1,5 @@
 """Copies a checkpoint into a directory. The copy is built under the name of an unfinished checkpoint, and renamed."""
 
-import shutil
 from itertools import chain
 from pathlib import Path
 
@@ -10,7 +9,7 @@ from ....format.extra_files import read_extra_files, write_extra_files
 from ....format.names import committed_name, saving_name
 from ....format.shards import read_sidecar
 from ....format.sidecar import BadFormat
-from ...directory import write_new_file
+from ...directory import free_space_below, write_new_file
 from ..copy_source import CopyError, CopySource, Progress
 
 
@@ -42,8 +41,8 @@ def add_copy(root: Path, source: CopySource, progress: Progress) -> Path:
 
 
 def _check_room(root: Path, needed: int) -> None:
-    free = shutil.disk_usage(root).free
-    if free < needed:
+    free = free_space_below(root, needed)
+    if free is not None:
         fix = "free some space, or choose another directory"
         raise CopyError(f"{root} has {free} bytes free, the checkpoint needs {needed}; {fix}")
 

@@ -2,6 +2,7 @@
 
 Rules:
 - Space is reserved before the first write, so a full disk fails at once. On tmpfs, the memory budget applies too.
+  The free space that `statvfs` reports refuses nothing, because it may be that of a soft quota.
 - A file has a temporary name until it is synced. The sidecar is renamed last; without it the files are not a shard.
 - Files of an earlier attempt are deleted rather than overwritten, because a process that is stuck in the kernel may
   still have them open.
@@ -80,7 +81,7 @@ class _Attempt:
             self._file_system = mount.kind
         surplus = data_name(request.rank, len(data_names))  # an earlier attempt may have had one more file
         self._remove_earlier_attempt([*data_names, surplus, sidecar_file])
-        self._check_space(request.nbytes)
+        self._note_free_space()
 
         files: list[DataFile] = []
         for name, source in zip(data_names, request.sources, strict=True):
@@ -143,13 +144,10 @@ class _Attempt:
                     os.unlink(path)
         self._current = self._directory
 
-    def _check_space(self, needed: int) -> None:
-        """Check free space, best effort: quotas and single targets of parallel file systems are not visible."""
+    def _note_free_space(self) -> None:
         # Query the parent, because the directory may have been removed again; see `_create`.
         found = os.statvfs(os.path.dirname(self._directory) or ".")
         self._free = found.f_bavail * found.f_frsize
-        if found.f_blocks and self._free < needed:
-            raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
     # ---- files ----------------------------------------------------------------------------------------------
 

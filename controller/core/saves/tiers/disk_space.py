@@ -2,7 +2,7 @@
 
 perdure deletes no durable checkpoint unless `most_recent_k` is set. So at each commit, the controller compares the free
 space with the checkpoints that are still to come: until the planned last step, or else within `HORIZON_S`. The forecast
-only advises. It sees neither quotas nor what others will write, and an object store reports no free space.
+only advises. It sees neither most quotas nor what others will write, and an object store reports no free space.
 """
 
 import math
