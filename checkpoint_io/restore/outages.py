@@ -1,7 +1,7 @@
 """Lets a restore wait for the durable tier or another node while that fails with an error that may pass.
 
 Otherwise the round would fail. If it does, the controller must know whether the storage is away or only this checkpoint
-cannot be read, because an outage must not make the job go back to an older one. So the rank then tests another one.
+cannot be read, because an outage must not make the job go back to an older one. So the rank then tests others.
 """
 
 import threading
@@ -17,6 +17,8 @@ from ..storage.location import Location, storage
 from .read_watch import RESUME_WATCH
 
 PAUSE_S = 1.0
+OTHERS_TESTED = 16
+"""A lost storage target rarely has files of only one checkpoint. But every rank makes this test in an outage."""
 
 _T = TypeVar("_T")
 
@@ -41,14 +43,22 @@ def patiently(read: Callable[[], _T], limit_s: float, ended: threading.Event | N
 
 
 def is_other_checkpoint_readable(root: Location, step: int) -> bool | None:
-    """Read a byte of the newest checkpoint in `root` that is not of `step`. None if that says nothing of an outage."""
+    """Whether one of the newest checkpoints in `root`, except `step`, is readable. None says nothing of an outage."""
     try:
-        others = [other for other in committed_steps(storage(root).names()) if other != step]
-        if not others:
-            return None
-        directory = files_of(root / committed_name(max(others)))
-        with closing(storage(directory / data_name(0, 0)).open()) as file:
-            file.read_at(1, 0)
+        others = set(committed_steps(storage(root).names())) - {step}
     except OSError as error:
         return False if error.errno in OUTAGE else None
-    return True
+    is_outage = False
+    for other in sorted(others, reverse=True)[:OTHERS_TESTED]:
+        try:
+            _read_a_byte(root / committed_name(other))
+        except OSError as error:
+            is_outage = is_outage or error.errno in OUTAGE
+        else:
+            return True
+    return False if is_outage else None
+
+
+def _read_a_byte(checkpoint: Location) -> None:
+    with closing(storage(files_of(checkpoint) / data_name(0, 0)).open()) as file:
+        file.read_at(1, 0)

@@ -65,7 +65,14 @@ def test_an_outage_is_not_taken_for_a_missing_key(tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize(
-    ("steps", "failing", "can_read"), [((5, 10), (10,), True), ((5, 10), (5, 10), False), ((10,), (10,), None)]
+    ("steps", "failing", "can_read"),
+    [
+        ((5, 10), (10,), True),
+        ((5, 10), (5, 10), False),
+        ((10,), (10,), None),
+        ((2, 5, 10), (5, 10), True),
+        ((2, 5, 10, 15), (5, 10, 15), True),
+    ],
 )
 def test_a_rank_that_cannot_read_its_checkpoint_tests_another_one(tmp_path, monkeypatch, steps, failing, can_read):
     for step in steps:
