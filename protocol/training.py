@@ -279,7 +279,15 @@ def may_evict(
             ID is None if the trainer has saved it by itself.
         idle_s: The time since the home last changed.
     """
-    if not owner.owns(attempt_id) or not (owner.has_ended or idle_s >= IDLE_S):
+    is_over = owner.has_ended or idle_s >= IDLE_S
+    return is_over and is_in_home(step, attempt_id, owner, durable_step, durable_attempt_id)
+
+
+def is_in_home(
+    step: int, attempt_id: int, owner: TrainingRecord, durable_step: int, durable_attempt_id: int | None
+) -> bool:
+    """Return whether a training would lose no step with a local checkpoint. See `may_evict` for the arguments."""
+    if not owner.owns(attempt_id):
         return False
     if durable_attempt_id is not None and (
         durable_attempt_id < attempt_id or owner.abandons(durable_step, durable_attempt_id)

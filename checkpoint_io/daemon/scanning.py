@@ -15,8 +15,10 @@ from ...protocol.checkpoints import SaveEvent, SaveId, SaveReport, Tier, Unusabl
 from ...protocol.host.directory_trial import TRIAL_S, Outage
 from ...protocol.host.notes import Note
 from ...protocol.host.private_tier import secure
+from ...protocol.host.text import size
 from ...protocol.messages.agent_daemon import Begin, DirectoryProblems, FoundSaves, FromDaemon, in_parts
-from ...protocol.training import TrainingScan
+from ...protocol.training import Leftover, TrainingScan
+from ..directory.eviction import evict_leftover
 from ..directory.private_listing import find_leftovers
 from ..directory.training_file import check_home, check_local
 from ..directory.unconfirmed import UnconfirmedMarker
@@ -31,6 +33,8 @@ SCAN_S = 20.0
 SCAN_RETRY_S = 2.0
 SCAN_THREADS = 8
 """The maximum number of scanning threads, including abandoned ones that are still alive."""
+LEFTOVERS_S = 5.0
+"""How long the report waits for the deletion of leftovers, because another training's `save` may hang."""
 MARKER_S = 1.0
 """How long a scan waits for the creation of the `UnconfirmedMarker`."""
 
@@ -188,11 +192,30 @@ class Scanner:
             self._warn_once(durable.inventory.remark)
             training = combined(begin, durable.inventory.training, local.inventory.training)
             if training is not None and not has_begun:
-                training = replace(training, leftovers=await run_abandonable(find_leftovers))
+                training = replace(training, leftovers=await self._clear_leftovers(begin))
             self._report((*durable.inventory.reports, *local.inventory.reports), training)
             if not local.done.is_set():
                 await local.done.wait()
                 self._report(local.inventory.reports, combined(begin, training, local.inventory.training))
+
+    async def _clear_leftovers(self, begin: Begin) -> tuple[Leftover, ...]:
+        """Delete the implied tiers that the user's other trainings no longer need, and return those that stay."""
+        leftovers = await run_abandonable(find_leftovers)
+        deleted: list[Leftover] = []
+
+        async def clear(leftover: Leftover) -> None:
+            if await run_abandonable(evict_leftover, Path(leftover.directory)):
+                deleted.append(leftover)
+                level = "info" if begin.durable else "debug"  # thousands of nodes would log the same
+                what = f"{leftover.directory} ({size(leftover.nbytes)}), which no job claims"
+                self._log(level, f"checkpoint daemon: deleted {what}, because {leftover.home} is as new")
+
+        with trio.move_on_after(LEFTOVERS_S):
+            async with trio.open_nursery() as nursery:
+                for leftover in leftovers:
+                    if leftover.directory != begin.local:
+                        nursery.start_soon(clear, leftover)
+        return tuple(leftover for leftover in leftovers if leftover not in deleted)
 
     async def _scan_tier(self, scan: _TierScan, begin: Begin) -> None:
         """Scan a tier, retrying until it succeeds, because errors and hangs may be transient."""

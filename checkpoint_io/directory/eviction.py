@@ -2,8 +2,11 @@
 
 The evidence comes from the other training's home. If the home is gone, it may have been moved or may not be mounted, so
 the checkpoints stay. So do those of trainings without a home, and those of earlier releases.
+
+An implied tier takes memory, so the user's next job on the node deletes it even if its training has not ended.
 """
 
+import json
 import os
 import time
 from contextlib import suppress
@@ -12,10 +15,11 @@ from typing import NamedTuple
 
 from ...protocol.checkpoints import SaveId
 from ...protocol.host.files import delete_tree, remove_file
-from ...protocol.training import TrainingRecord, may_evict
+from ...protocol.training import TrainingRecord, is_in_home, may_evict
 from ..format.marks import RESUME_ONLY, bad_mark
 from ..format.names import (
     MANIFEST,
+    ORIGIN_FILE,
     TRACKER,
     committed_name,
     committed_steps,
@@ -26,13 +30,15 @@ from ..format.names import (
 )
 from ..format.overwritten import has_own_manifest
 from ..format.shards import read_manifest
-from ..storage.commits.found import FoundSave
+from ..storage.commits.found import FoundKind, FoundSave
 from ..storage.commits.tracker import read_tracker
 from ..storage.interface import Guard
 from ..storage.location import Location, location_of, storage
 from .catalog import files_of, inspect_committed
-from .claim import live_owner
+from .claim import live_owner, may_be_claimed
 from .local_scan import scan_local
+from .private_listing import node_directories
+from .private_removal import remove_private
 from .training_file import IN_HOME, name_on_node, read_training, trainings_on_node
 
 INSPECTED_RANKS = 256
@@ -65,18 +71,73 @@ def evict(directory: Path, own: TrainingRecord, guard: Guard) -> EvictionResult:
     return EvictionResult(len(foreign - left), len(left), sum(each.nbytes for each in shards if each.save in left))
 
 
-def _evictable(home: Location, shards: list[FoundSave]) -> set[SaveId]:
+def evict_leftover(directory: Path) -> bool:
+    """Delete an unclaimed private directory if all its checkpoints are stored. Return whether it is gone. Blocks."""
+    with suppress(OSError, ValueError):
+        nodes = node_directories(directory)
+        # The claims come last, because a job may have started while the home was read.
+        if all(map(_is_stored, nodes)) and not any(map(may_be_claimed, nodes)):
+            remove_private(directory, node="", is_stored=True)
+    return not directory.exists()
+
+
+def _is_stored(directory: Path) -> bool:
+    """Whether each shard in a node's local directory has an equally new checkpoint in its training's home."""
+    founds = scan_local(directory.parent, directory.name)
+    if any(found.unsure for found in founds):
+        return False
+    shards = [found for found in founds if found.kind is FoundKind.SHARD]
+    for file in trainings_on_node(directory):
+        if shards and file.training.directory:
+            newest = _newest_in(location_of(file.training.directory))
+            if newest is not None and not _lacks_state(newest.directory):
+                shards = [shard for shard in shards if not newest.replaces(shard)]
+    return not shards
+
+
+def _lacks_state(checkpoint: Location) -> bool:
+    """Whether Megatron has saved only the weights."""
+    origin = files_of(checkpoint) / ORIGIN_FILE
+    return origin.exists() and bool(json.loads(storage(origin).read_limited()).get("lacks"))
+
+
+class _NewestDurable(NamedTuple):
+    """The newest checkpoint in a training's home. attempt_id: None if the trainer has saved it by itself."""
+
+    directory: Location
+    training: TrainingRecord
+    step: int
+    attempt_id: int | None
+    function: int
+
+    def replaces(self, shard: FoundSave) -> bool:
+        if shard.save is None or shard.function != self.function:
+            return False
+        return is_in_home(shard.save.step, shard.save.attempt_id, self.training, self.step, self.attempt_id)
+
+
+def _newest_in(home: Location) -> _NewestDurable | None:
     file = read_training(home / IN_HOME)
     step = _newest_step(home)
-    if file is None or step is None or not _is_usable(directory := home / committed_name(step)) or live_owner(home):
+    if file is None or step is None or not _is_usable(directory := home / committed_name(step)):
+        return None
+    if not has_own_manifest(directory):
+        return _NewestDurable(directory, file.training, step, attempt_id=None, function=0)
+    manifest = read_manifest(directory)
+    return _NewestDurable(directory, file.training, step, manifest.attempt_id, manifest.function or 0)
+
+
+def _evictable(home: Location, shards: list[FoundSave]) -> set[SaveId]:
+    newest = _newest_in(home)
+    if newest is None or live_owner(home):
         return set()
-    manifest = read_manifest(directory) if has_own_manifest(directory) else None
-    attempt_id, function = (manifest.attempt_id, manifest.function or 0) if manifest else (None, 0)
     idle_s = time.time() - storage(home).changed_at(witness=TRACKER)
     saves = {each.save for each in shards if each.save is not None}
-    saves -= {each.save for each in shards if each.unsure or each.function != function}
+    saves -= {each.save for each in shards if each.unsure or each.function != newest.function}
     return {
-        save for save in saves if may_evict(save.step, save.attempt_id, file.training, step, attempt_id, idle_s=idle_s)
+        save
+        for save in saves
+        if may_evict(save.step, save.attempt_id, newest.training, newest.step, newest.attempt_id, idle_s=idle_s)
     }
 
 

@@ -1,7 +1,7 @@
 """Finds this user's private directories (`protocol/host/private_tier.py`) on this machine. Changes nothing.
 
-A killed job leaves its directory, whose checkpoints may be its training's newest. Only the user knows whether that
-training will continue, so other jobs name the directory and never delete it.
+A killed job leaves its directory, whose checkpoints may be its training's newest. Other jobs delete it if `save` is as
+new (`eviction.py`). Otherwise only the user knows whether that training will continue, so they name the directory.
 """
 
 from contextlib import suppress
@@ -21,7 +21,7 @@ def find_leftovers() -> tuple[Leftover, ...]:
     leftovers: list[Leftover] = []
     for directory in own_private_directories():
         with suppress(OSError):  # an agent is removing it
-            if any(map(may_be_claimed, _node_directories(directory))):
+            if any(map(may_be_claimed, node_directories(directory))):
                 continue
             nbytes = sum(storage(checkpoint).measure().size for checkpoint in directory.glob("*/iter_*"))
             if nbytes:
@@ -36,13 +36,13 @@ def implied_directories(save: Location) -> list[Path]:
     return [directory for directory in own_private_directories() if home in _homes(directory)]
 
 
-def _node_directories(directory: Path) -> list[Path]:
+def node_directories(directory: Path) -> list[Path]:
     return [entry for entry in directory.iterdir() if entry.is_dir()]
 
 
 def _homes(directory: Path) -> set[str]:
     homes: set[str] = set()
     with suppress(OSError):  # an agent is removing it
-        for node_directory in _node_directories(directory):
+        for node_directory in node_directories(directory):
             homes.update(file.training.directory for file in trainings_on_node(node_directory))
     return homes

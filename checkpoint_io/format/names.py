@@ -29,6 +29,8 @@ from ...protocol.checkpoints import SaveId
 from ...protocol.host.text import and_more
 
 TRACKER = "latest_checkpointed_iteration.txt"
+ORIGIN_FILE = "perdure_origin.json"
+"""The Megatron adapter's record of how a checkpoint was saved."""
 MANIFEST = "manifest.json"
 MANIFEST_LIMIT = 1 << 20
 """The size of the largest manifest that is read. A manifest has about 400 bytes at any world size.

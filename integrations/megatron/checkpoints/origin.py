@@ -13,6 +13,7 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
+from ....checkpoint_io.format.names import ORIGIN_FILE as ORIGIN_FILE
 from ....checkpoint_io.format.names import committed_name
 from ....checkpoint_io.random_state import launched_world_size
 from ....protocol.host.paths import absolute_path, is_same_directory
@@ -24,7 +25,6 @@ from .data_options import data_options
 
 ORIGIN = "perdure_origin"
 """The entry of perdure's checkpoints that holds the `Origin` as JSON. Only rank 0 is sure to have saved it."""
-ORIGIN_FILE = "perdure_origin.json"
 PACKED = "packed-"
 """The beginning of `Origin.layout` for a state from `standbys/packing.py`."""
 FULL_LOAD = {"finetune": False, "load_optim": True, "load_rng": True, "ckpt_step": None}

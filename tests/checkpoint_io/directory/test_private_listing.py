@@ -3,9 +3,13 @@
 import json
 import os
 
+import pytest
+
 from perdure.checkpoint_io.directory.claim import DirectoryClaim
+from perdure.checkpoint_io.directory.eviction import evict_leftover
 from perdure.checkpoint_io.directory.private_listing import find_leftovers
 from perdure.checkpoint_io.directory.training_file import IN_HOME, name_on_node, write_training
+from perdure.checkpoint_io.format.names import ORIGIN_FILE
 from perdure.protocol.checkpoints import JobIdentity
 from perdure.protocol.host.private_tier import secure
 from perdure.protocol.host.process_id import this_process
@@ -54,6 +58,37 @@ def test_a_claim_whose_processes_cannot_be_seen_counts_until_it_expires(director
     assert found(directory) == []
     os.utime(claim, (0, 0))
     assert len(found(directory)) == 1
+
+
+@pytest.mark.parametrize(("stored_step", "is_deleted"), [(7, False), (8, True), (9, True)])
+def test_a_leftover_is_deleted_if_its_save_is_as_new(directory, tmp_path, stored_step, is_deleted):
+    published(tmp_path, stored_step)
+    leave_checkpoint(directory, tmp_path)
+    claim = claim_on(directory)
+    assert not evict_leftover(directory)
+    claim.release()
+    assert evict_leftover(directory) is is_deleted
+    assert bool(found(directory)) is not is_deleted
+
+
+@pytest.mark.parametrize(
+    "spoil",
+    [
+        lambda save: save.rename(save.with_name("unmounted")),
+        lambda save: (save / IN_HOME).write_text("unreadable"),
+        lambda save: write_training(save / IN_HOME, TrainingRecord(6, str(save), (1 << 40,)), had_checkpoint=True),
+        lambda save: (save / "iter_0000008/__1_0.distcp").unlink(),
+        lambda save: (save / "iter_0000008/BAD").write_text("quarantined"),
+        lambda save: (save / "iter_0000008" / ORIGIN_FILE).write_text('{"lacks": ["optim"]}'),
+    ],
+    ids=["gone", "unreadable", "other training", "incomplete", "bad", "only weights"],
+)
+def test_a_leftover_stays_if_its_save_cannot_replace_it(directory, tmp_path, spoil):
+    published(tmp_path / "save", 8)
+    leave_checkpoint(directory, tmp_path / "save")
+    spoil(tmp_path / "save")
+    assert not evict_leftover(directory)
+    assert found(directory)
 
 
 def test_the_command_lists_the_implied_tier_and_selects_nothing_in_it(directory, tmp_path, capsys):
