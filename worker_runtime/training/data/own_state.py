@@ -69,7 +69,7 @@ def forget_loaded_state(loader: object) -> None:
     """Keep a stream of `datasets` from beginning each later epoch at the position that it has loaded."""
     for stream in _streams(loader):
         if _class_name(stream) == "datasets.IterableDataset":
-            stream.load_state_dict(None)
+            stream._starting_state_dict = None  # `load_state_dict` rejects None in datasets 5.3
 
 
 def skip_to_epoch(loader: object, epoch: int) -> None:
