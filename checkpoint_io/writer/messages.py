@@ -134,6 +134,10 @@ class WriteSave(msgspec.Struct, frozen=True, tag="write", omit_defaults=True):
         return is_periodic(self.reason, self.when_busy)
 
     @property
+    def ends_round(self) -> bool:
+        return self.reason in (SaveReason.LAST, SaveReason.STOP)
+
+    @property
     def is_precaution(self) -> bool:
         return self.reason is SaveReason.PRECAUTION
 

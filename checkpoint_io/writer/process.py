@@ -6,7 +6,7 @@ Rules:
   order, so a slow durable tier never delays a local write.
 - Plain tensors are hashed before they are written, so that replicas are written once (`saving/replicas.py`).
 - A staging buffer is released as soon as the local shard is written. The durable shard is copied from the local one,
-  and each chunk is verified on the way.
+  and each chunk is verified on the way. The checkpoint that ends a round keeps its buffer, for this process may die.
 - Behind a slow write, the newest waiting checkpoint replaces the older periodic ones. Ranks may differ in what is still
   waiting, so the controller then cancels a replaced checkpoint on all of them. The slowest disk thus sets the pace.
 - The queues are bounded: beyond MAX_QUEUED, a shard keeps its staging buffer, so that the rank skips or waits.
@@ -472,6 +472,9 @@ class ShardWriter:
             self._supersede(older)
 
     def _free_buffer(self, task: SaveTask, shard: WrittenShard) -> None:
+        # No later checkpoint needs the buffer or makes up for this one, and the next process could start over from it.
+        if task.order.ends_round:
+            return
         # Keeping the buffer makes the rank skip or wait, which bounds the queue.
         if len(self._queues[Tier.DURABLE]) >= MAX_QUEUED:
             return

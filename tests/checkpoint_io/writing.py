@@ -103,13 +103,13 @@ class Trainer:
         values: tuple[Value, ...] = (),
         layout: int = 1,
         round: int = 4,
-        node: str = "",
+        **fields,
     ) -> None:
         folders = [None if each is None else str(each) for each in (local, durable)]
         if deadline_s is None:
             deadline_s = DEADLINE_S + self.skipped_s  # the clock of the process skips nothing
         now = time.monotonic()
-        order = WriteSave(SaveId(step, 9, round), 2, 3, layout, buffer_id, now, deadline_s, values, *folders, node=node)
+        order = WriteSave(SaveId(step, 9, round), 2, 3, layout, buffer_id, now, deadline_s, values, *folders, **fields)
         self.writer.write(order)
         self.tiers[order.save], self.round = len(order.tiers), round
 

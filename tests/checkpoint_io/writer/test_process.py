@@ -2,6 +2,7 @@
 
 import os
 import select
+import shutil
 import signal
 import socket
 import subprocess
@@ -14,6 +15,7 @@ import pytest
 
 from perdure.checkpoint_io.format.names import local_name, saving_name
 from perdure.checkpoint_io.format.sidecar import digest_of
+from perdure.checkpoint_io.save_plan import SaveReason
 from perdure.checkpoint_io.saving.writer_client import FREE_DEATHS, MAX_WRITERS
 from perdure.checkpoint_io.writer.messages import (
     BufferReleased,
@@ -291,6 +293,34 @@ def test_the_next_process_writes_only_the_tier_that_has_no_outcome(tmp_path: Pat
     assert [type(each) for each in trainer.finish(1)] == [Failed, BufferReleased, Written]
     assert trainer.notes == [Mentions("SIGKILL", "step 1")]
     check_shard(folder, data, values=0, extra=0)
+    trainer.close()
+
+
+STUCK_IN_SAVE = """
+import os, threading
+
+def pwrite(descriptor, *args, pwrite=os.pwrite):
+    if "/save/" in os.readlink(f"/proc/self/fd/{descriptor}"):
+        threading.Event().wait()
+    return pwrite(descriptor, *args)
+
+os.pwrite = pwrite
+"""
+
+
+@pytest.mark.parametrize("reason", [SaveReason.LAST, SaveReason.STOP])
+def test_the_next_process_stores_the_last_shard_without_its_local_copy(tmp_path: Path, reason) -> None:
+    """The job deletes the local shards of a checkpoint that has failed on another node's local tier."""
+    with pytest.MonkeyPatch.context() as patch:
+        run_at_start(STUCK_IN_SAVE, tmp_path, patch)
+        trainer = Trainer()
+    data = trainer.buffers[0].fill()
+    trainer.write(1, tmp_path / "local", tmp_path / "save", reason=reason)
+    trainer.until(lambda: any(isinstance(each, Written) for each in trainer.of(1)))
+    shutil.rmtree(tmp_path / "local")
+    os.kill(trainer.pid(), signal.SIGKILL)
+    assert [type(each) for each in trainer.finish(1)] == [Written, BufferReleased, Written]
+    check_shard(tmp_path / "save" / saving_name(SaveId(1, 9, 4)), data[:SHARE], values=0, extra=0)
     trainer.close()
 
 
