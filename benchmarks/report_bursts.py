@@ -16,6 +16,7 @@ from harness import Row, argument_parser, parse_options, progress, report
 from msgspec.structs import replace
 
 from perdure.cli.launch.controller_command import COLLECT_AFTER
+from perdure.controller.core.state.durable_copy import CopyPhase
 from perdure.controller.core.state.events import (
     Attached,
     Event,
@@ -27,7 +28,6 @@ from perdure.controller.core.state.events import (
     SavesReported,
     StopAsked,
 )
-from perdure.controller.core.state.final_copy import CopyPhase
 from perdure.controller.core.state.phase import JobPhase
 from perdure.protocol.checkpoints import SaveEvent, SaveId, SaveReport, Tier
 from perdure.protocol.faults import Fault, FaultKind
@@ -80,7 +80,7 @@ def daemons_finish(crowd: Crowd) -> list[Event]:
 def final_copies(crowd: Crowd) -> list[Event]:
     """Return reports that the checkpoint daemons have copied their shards of the last local checkpoint to `save`."""
     events: list[Event] = []
-    for name, orders in crowd.job.state.final_copy.orders.items():
+    for name, orders in crowd.job.state.copy.orders.items():
         written = (SaveReport(order.save, SaveEvent.WRITTEN, Tier.DURABLE, rank) for rank, order in orders.items())
         events.append(SavesReported(name, tuple(replace(each, digest=b"x" * 16, is_copy=True) for each in written)))
     return events
@@ -212,7 +212,7 @@ def end_with_a_last_save(agents: int) -> Storm:
     )
     yield crowd, daemons_finish(crowd)
     yield crowd, final_copies(crowd)
-    assert crowd.job.state.final_copy.phase is CopyPhase.COMMITTING
+    assert crowd.job.state.copy.phase is CopyPhase.COMMITTING
 
 
 STORMS: tuple[Callable[[int], Storm], ...] = (

@@ -302,7 +302,7 @@ class JobMonitor:
             step_s=self._progress.step_s,
             activity=self._activity if at - self._activity_at < ACTIVITY_S else "",
             slowest=self._slowest,
-            at_risk=work_at_risk(job, self._progress.step_s),
+            at_risk=work_at_risk(job, self._progress.step_s, self.step),
             setback=setback_if_killed(job, self.step),
             stragglers=tuple(sorted(rank for rank, each in found.items() if is_severe(job, each))[:NAMED]),
             counted_at=count and count.at,

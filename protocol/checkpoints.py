@@ -528,7 +528,7 @@ class Replicate(msgspec.Struct, frozen=True, array_like=True):
 
 
 class CopyShard(msgspec.Struct, frozen=True, array_like=True):
-    """At the end of the job, copy a shard from this node's local tier to the durable tier.
+    """Copy a shard from this node's local tier to the durable tier.
 
     follows_writers: A writer process may be writing the same files, so the agent holds the order until those are gone.
     is_untracked: See `Resume`.

@@ -16,6 +16,7 @@ class Topic(StrEnum):
     DROPPED_STATE = "dropped_state"
     SWITCHED_OFF = "switched_off"
     ONLY_LOCAL = "only_local"
+    LOST_STEPS = "lost_steps"
     FAILING_GPU = "failing_gpu"
     MEMORY_ERROR = "memory_error"
     SKIPPED_STEPS = "skipped_steps"

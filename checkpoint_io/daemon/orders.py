@@ -340,8 +340,9 @@ class Work:
         return carry_out(attempt.order, self._begin, on_differing, warn, self._cancel_fd, guard, on_progress, check)
 
     def _check_wanted(self, attempt: _OrderAttempt) -> None:
-        """Cancel a copy that has timed out, or whose job is over. A new controller withdraws it only for a moment."""
-        if attempt.is_abandoned or self._is_finishing:
+        """Cancel a copy that has timed out or is withdrawn. A new controller withdraws it only for a moment."""
+        is_withdrawn = attempt.order not in self._wanted and attempt.term == self._term
+        if attempt.is_abandoned or is_withdrawn or self._is_finishing:
             raise OrderFailed("the copy was cancelled")
 
     def _forward_progress(self, attempt: _OrderAttempt, _nbytes: int) -> None:

@@ -1,4 +1,4 @@
-"""Executes a `CopyShard`: the daemon's part of the copy that brings a local checkpoint to `save` before a job ends.
+"""Executes a `CopyShard`: the daemon's part of the copy that brings a local checkpoint to `save`.
 
 The order may be repeated, and a rank's writer process may have written the same shard. A shard that is already in
 `save` is therefore only confirmed, because a commit may be reading it.

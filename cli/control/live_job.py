@@ -73,13 +73,13 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def add_restart_arguments(parser: argparse.ArgumentParser) -> None:
-    """Add the options of a command that plans a restart."""
+    """Add the options of a command that plans a restart or a stop."""
     add_arguments(parser)
     parser.add_argument(
         "--no-wait",
         dest="waits",
         action="store_false",
-        help="Return once the request is accepted, without waiting to see whether the restart is called off.",
+        help="Return once the request is accepted, without waiting to see whether it is called off.",
     )
 
 

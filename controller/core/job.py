@@ -30,6 +30,7 @@ from ...protocol.reports.standby import StandbyCost
 from .agents import directives, first_step, intake, kept_code, links, losses, silent_nodes
 from .phases import (
     aborting,
+    copying,
     ending,
     evictions,
     failover,
@@ -39,6 +40,7 @@ from .phases import (
     late_settings,
     operator_requests,
     operator_rollback,
+    operator_stop,
     planned_restart,
     planning,
     preventive_moves,
@@ -231,6 +233,7 @@ _IN_EVERY_PHASE = (
     Rule(unwritable_nodes.review, when=unwritable_nodes.is_needed),
     # 4. Further work on checkpoints, on which requests and stops depend.
     Rule(shard_replication.order_missing_copies, when=lambda job: job.settings.replication),
+    Rule(copying.advance, when=copying.is_needed),
     Rule(repeated_save.decide, when=lambda job: job.round.checkpoints.repeating),
     Rule(retention.drop_postponed, when=lambda job: job.training.losses.postponed),
     Rule(directory_move.confirm, when=lambda job: job.saves.moves.home),
@@ -238,6 +241,7 @@ _IN_EVERY_PHASE = (
     Rule(operator_requests.advance, when=lambda job: job.operator.pending),
     # 6. Orderly stops. A deadline is extended, and a restart called off, before either is enforced.
     Rule(stop_deadline.adapt, when=lambda job: job.stop.advancing),
+    Rule(operator_stop.decide, when=lambda job: job.stop.asked),
     Rule(tentative_restart.decide, when=lambda job: job.stop.planned),
     Rule(stopping.agree, when=lambda job: job.stop.request or job.stop.planned),
 )
@@ -317,7 +321,6 @@ _IN_ONE_PHASE: dict[JobPhase, tuple[Rule, ...]] = {
         _reporting(lost_work.note_job_end, when=lambda job: not job.risk.is_passed_on),
         Rule(links.log_newcomers),
         Rule(unwritable_nodes.avoid_suspects, when=lambda job: job.unwritable.suspects),
-        Rule(last_work.advance),
         Rule(unstored_attempts.judge_stop),
         Rule(last_work.decide_removal),
         Rule(ending.finish_when_stopped),

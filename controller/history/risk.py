@@ -12,9 +12,9 @@ from .records import FaultLoss, WorkAtRisk
 
 
 @RISK_REPORT.local()
-def work_at_risk(job: JobState, step_s: float | None) -> WorkAtRisk | None:
+def work_at_risk(job: JobState, step_s: float | None, pinged_step: int = -1) -> WorkAtRisk | None:
     """step_s: the recent time per step, if the ranks' pings have given one."""
-    risk = assess(job)
+    risk = assess(job, pinged_step)
     if risk is None:
         return None
     step_s = step_s or job.risk.latest.step_s

@@ -33,7 +33,7 @@ def waiting_for(job: JobState, *, awaits_first_step: bool) -> str:
             return f"{_ranks(round.to_return)} to return from the training code"
         case JobPhase.ABORTING:
             return _after_a_fault(job)
-        case JobPhase.STOPPING if job.final_copy.is_active:
+        case JobPhase.STOPPING if job.copy.is_active:
             return "the copy of the newest local checkpoint to save"
         case JobPhase.STOPPING:
             return _commits(job) or "the agents to stop their ranks"

@@ -12,6 +12,8 @@ from inspect import signature
 from typing import Any
 
 from ...protocol.patching.patches import Patches
+from ...worker_runtime.training.runtime_notes import is_stop_step, is_stop_tentative
+from .checkpoints.collectives import lowest
 from .checkpoints.framework import Framework
 from .checkpoints.round_setup import RoundCheckpoints
 from .commands import SAVE_NOW, adopt_changes
@@ -56,8 +58,9 @@ class AfterStep:
             checkpoints.writer.end_update()
 
         # 2. `StepCycle.end_step` compares a repeated step with its first run, pings, and agrees on stops and requests.
-        #    A stop reaches Megatron as its exit signal, so that Megatron saves and exits in its own way.
-        if self.progress.finish_step(step):
+        #    A stop reaches Megatron as its exit signal, so that Megatron saves and exits in its own way. Megatron's
+        #    writer saves earlier for a stop that is called off if its checkpoint fails.
+        if self.progress.finish_step(step, partial(self._save_for_tentative_stop, step, loop)):
             framework.signal_exit(patches)
 
         # 3. Megatron's options get the values that an operator has changed with `perdure set`.
@@ -112,6 +115,19 @@ class AfterStep:
             saves.note_boundary(step, save_now)
         checkpoints.standbys.protect_step(step, loop, is_last=is_last)
         return False
+
+    def _save_for_tentative_stop(self, step: int, loop: LoopArguments) -> None:
+        """Save `step` and wait for the outcome, while the ranks can still train on. All ranks call this."""
+        checkpoints = self.checkpoints
+        if checkpoints is None or (checkpoints.writer is not None and checkpoints.writer.is_active):
+            return
+        if step == self.framework.last_step or not self.framework.config.checkpoint.save:
+            return
+        # The stop may become final at any moment, so the ranks have to agree.
+        round = self.progress.round
+        if is_stop_step(round, step) and lowest(int(is_stop_tentative(round))):
+            self._save_now(loop)
+            checkpoints.saves.await_saves()
 
     def _needs_requested_save(self, step: int, *, is_last: bool) -> bool:
         """Whether a stop or an operator needs `step`, which Megatron's own schedule would not save."""

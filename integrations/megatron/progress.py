@@ -154,9 +154,12 @@ class LoopProgress:
             report_teardown()
         self._pause(self.round.settings.exit_timeout)
 
-    def finish_step(self, step: int) -> bool:
-        """Report that `step` is complete, and return whether all ranks stop after it."""
-        self.stops = cycle_of(self.round).end_step(step, self, None)
+    def finish_step(self, step: int, before_stop: Callable[[], None] | None = None) -> bool:
+        """Report that `step` is complete, and return whether all ranks stop after it.
+
+        before_stop: is called if the step must be saved, before the ranks learn whether a stop takes place.
+        """
+        self.stops = cycle_of(self.round).end_step(step, self, before_stop)
         return self.stops
 
     def leave_step(self, step: int) -> None:
@@ -166,12 +169,14 @@ class LoopProgress:
         self._step = step
         self._has_unreported_step = False
 
-    def savable(self, source: None) -> None:
+    def savable(self, source: Callable[[], None] | None) -> None:
         """See `DeclaredLoop`. Megatron keeps its own schedule, even with perdure's writer."""
 
-    def delegate_save(self, step: int, source: None, *, is_required: bool) -> None:
+    def delegate_save(self, step: int, source: Callable[[], None] | None, *, is_required: bool) -> None:
         """See `DeclaredLoop`. Megatron saves in `checkpoint_and_decide_exit`, which follows (`after_step.py`)."""
         self.must_save = is_required
+        if is_required and source is not None:
+            source()
 
     def connect(self, patches: Patches, fault_tolerance: Any, hooks: Iterable[str], handler: Any) -> None:
         """Follow those `hooks` that Megatron's fault tolerance module has, and replace its signal `handler` class."""

@@ -33,7 +33,8 @@ class OperatorRequest(msgspec.Struct, frozen=True, tag="operator", omit_defaults
     who: The requesting user, for the log.
     target: For DRAIN, a node name, a rank number, or a Slurm host list of them.
     code: For STOP, the job's exit code.
-    waits: The requester waits for the outcome of the planned restart.
+    waits: The requester waits for the outcome of the planned restart or the stop.
+    forces: For STOP, end the job even if its checkpoint fails.
     keeps: For CHECKPOINT, exempt the checkpoint from retention.
     values: For SET, the parsed settings. `rank_section_timeouts` has only the sections that change.
     step: For ROLLBACK, the checkpoint's step.
@@ -50,3 +51,4 @@ class OperatorRequest(msgspec.Struct, frozen=True, tag="operator", omit_defaults
     values: dict[str, Value] = {}
     step: int = -1
     all_threads: bool = False
+    forces: bool = False

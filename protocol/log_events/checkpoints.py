@@ -271,6 +271,16 @@ class FinalCopyEvent(LogEvent, tag="final_copy", frozen=True, kw_only=True):
     """The step of the checkpoint."""
 
 
+class CatchUpEvent(LogEvent, tag="catch_up", frozen=True, kw_only=True):
+    """`save` lacks a checkpoint that was due, so the job copies a local one there while it trains.
+
+    Action: If the copy fails, free space in `save` or repair it. The job keeps trying.
+    """
+
+    step: int
+    """The step of the checkpoint."""
+
+
 class TierSpillEvent(LogEvent, tag="tier_takeover", frozen=True):
     """The durable tier takes the checkpoints of a full or failing local tier, or has stopped doing so.
 

@@ -142,7 +142,7 @@ class OperatorEvent(LogEvent, tag="operator", frozen=True, kw_only=True):
 
 
 class CalledOffEvent(LogEvent, tag="called_off", frozen=True):
-    """A planned restart is called off, because its checkpoint cannot be stored or the new code does not compile.
+    """A restart or a stop is called off, because its checkpoint cannot be stored or the new code does not compile.
 
     Action: Training continues. Remove the cause, and repeat the command.
     """

@@ -141,7 +141,7 @@ class Storage:
         # One message from a reconnecting agent may both complete a checkpoint and start the next round.
         assert save.attempt_id == job.attempt_id, f"{save} is another job's"
         is_recent = save.round in (job.round.index, job.round.index - 1)
-        is_final_copy = job.final_copy.record is not None and job.final_copy.record.save == save
+        is_final_copy = job.copy.record is not None and job.copy.record.save == save
         assert is_recent or is_final_copy, f"{save} is committed in {job.round.index}"
         assert self.written[save] == set(range(order.world_size)), f"{save} has only {self.written[save]}"
         assert order.digest == checkpoint_digest(digest_of(save, rank) for rank in range(order.world_size))

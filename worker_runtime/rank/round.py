@@ -842,6 +842,16 @@ def note_pass(round: Round, kind: Pass | None) -> None:
     round._words[W_PASS] = kind or 0  # pyright: ignore[reportPrivateUsage]
 
 
+def is_stop_step(round: Round, step: int) -> bool:
+    """Whether the ranks have agreed to stop after `step`. All get the same answer once `must_save` has returned."""
+    stop_step = round._stop.step  # pyright: ignore[reportPrivateUsage]
+    return stop_step is not None and step >= stop_step
+
+
+def is_stop_tentative(round: Round) -> bool:
+    return round._stop.tentative  # pyright: ignore[reportPrivateUsage]
+
+
 def is_given(round: Round, setting: str) -> bool:
     """Return whether the user has set `setting`, even if to its default."""
     return round._checkpoints.is_given(setting)  # pyright: ignore[reportPrivateUsage]

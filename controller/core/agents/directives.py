@@ -59,7 +59,8 @@ def changed_directives(job: JobState) -> list[SendDirective]:
     if shared.phase is Phase.HOLD and job.preview is not None:
         round = job.preview
     assigns_ranks = shared.phase in (Phase.RUN, Phase.HOLD)
-    may_have_daemon_orders = job.saves.has_orders or shared.phase is Phase.END or job.unwritable.test is not None
+    has_orders = job.saves.has_orders or bool(job.copy.orders)
+    may_have_daemon_orders = has_orders or shared.phase is Phase.END or job.unwritable.test is not None
     tables = _tables(job)
 
     commands: list[SendDirective] = []
@@ -104,7 +105,7 @@ def _shared(job: JobState) -> Directive:
         probe=job.file_systems.inquiry,
         probed=job.file_systems.concluded,
         is_stalled=job.file_systems.suspends_timeouts,
-        awaits_copy=job.final_copy.is_active,
+        awaits_copy=job.copy.is_active and job.phase in ENDING,
         code_orders=kept_code.shared_orders(job),
     )
     round = job.round
@@ -232,7 +233,7 @@ def _shared_daemon_orders(job: JobState) -> DaemonOrders:
         training=_training_record(job),
         search=job.operator.search,
         moved_from=job.saves.moves.left,
-        is_all_stored=bool(job.final_copy.is_all_stored),
+        is_all_stored=bool(job.copy.is_all_stored),
     )
 
 
@@ -335,7 +336,7 @@ def _with_daemon_orders(directive: Directive, job: JobState, agent: AgentRecord)
         prune=tuple(prunes),
         certify=tuple(Certify(save, job.former_directory(save)) for save in certified),
         replicate=replications,
-        copy=tuple(job.final_copy.orders.get(agent.name, {}).values()),
+        copy=tuple(job.copy.orders.get(agent.name, {}).values()),
         sweep=_sweeps(job, agent),
         table=_tables(job).get(node),
         write_test=job.unwritable.test if node in job.unwritable.results else None,

@@ -17,7 +17,6 @@ from ..saves import ledger
 from ..saves.after_fault import carried_writes, standbys, write_policy
 from ..saves.resume import restores
 from ..saves.risk import standby_history
-from ..saves.tiers import final_choice
 from ..saves.trust import certification, quarantine
 from ..state import node_checks, wording
 from ..state.blame import RootCause, is_bare_death
@@ -26,7 +25,7 @@ from ..state.phase import ENDING, JobPhase, Timer
 from ..state.roster import LEAVING, SlotStatus
 from ..state.round import RoundState
 from ..state.script_errors import cannot_restore, is_bug, is_deterministic_error
-from . import operator_rollback, planning
+from . import last_work, operator_rollback, planning
 
 TRACEBACK_LINES = 100
 """The most lines of a traceback that the console gets. `perdure inspect` shows all."""
@@ -89,7 +88,7 @@ def close_when_all_left(job: JobState) -> bool:
     standby_history.note_round(job)  # now, because the job may end or be killed before its next round
     has_ended = _charge_failure(job, round)
     if has_ended:
-        final_choice.note_suspects(job)
+        last_work.note_suspects(job)
         quarantine.lift(job, "the job got no further without it")
     ledger.review_queued(job)
     if has_ended:

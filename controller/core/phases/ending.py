@@ -5,13 +5,13 @@ from ....protocol.exactness import ResumeResult
 from ....protocol.exit_codes import ExitCode
 from ....protocol.log_events.job import StopLateEvent, StoppedEvent
 from ....protocol.optional.parts import OptionalPart
+from ....protocol.remarks import Topic
 from ..agents import sizing
 from ..policies.diagnosis import learned_limits
 from ..policies.retries import optional_parts
 from ..policies.stops import stop_cause
-from ..saves import orders
+from ..saves import orders, safety
 from ..saves.after_fault import carried_writes
-from ..saves.resume import resumable
 from ..saves.risk import lost_work
 from ..saves.tiers import shard_replication
 from ..saves.tracking import missed_saves, outcomes
@@ -31,7 +31,7 @@ def finish_when_stopped(job: JobState) -> bool:
         if job.is_due(Timer.STOP) and job.stop.request is not None:
             carried_writes.give_up_all(job, "the time to stop is over")
         return not job.saves.carried
-    if job.final_copy.is_active:
+    if job.copy.is_active:
         return False
     if orders.is_committing(job) or job.roster.has_any(has_process):
         if not job.is_due(Timer.STOP):
@@ -80,12 +80,15 @@ def finish(job: JobState) -> None:
             missing = "" if step is None else f" (not the newest, step {step}{fix})"
             parts.append(f"{tally.saved_count} of {tally.tried_count} checkpoints {where}{missing}")
     if lost := optional_parts.guarded(OptionalPart.RISK_REPORT, lost_work.describe_unsaved)(job):
-        parts.append(lost)
+        if job.stop.request is None:
+            parts.append(lost)
+        else:  # a stop has the same exit code whether or not it has stored its step
+            job.training.remarks[Topic.LOST_STEPS] = lost
     has_missed = any(tally.saved_count < tally.tried_count for tally in tallies.values())
     level = job.level
     if level == "info" and (job.smallest or has_missed or job.resumes.exactness.warning or job.training.remarks):
         level = "warning"
-    safe_step = resumable.last_step(job)
+    safe_step = safety.safe_step(job, safety.Loss.JOB)
     if job.stop.request is not None:
         _log_resume_step(job, safe_step)
     learned_limits.store(job)
@@ -124,8 +127,7 @@ def _log_resume_step(job: JobState, safe_step: int) -> None:
     if job.settings.save is None and local is not None and local.local.sound and local.step > safe_step:
         kept = local.step
         text = f"step {kept} is on the local tier: a later attempt resumes from it if it runs on the same nodes"
-    uncopied = job.final_copy.record
-    if uncopied is not None and uncopied.step > safe_step:
+    if uncopied := last_work.uncopied(job):
         text += f"; on the same nodes, the local tier still has step {uncopied.step}"
     is_all_kept = step == kept
     if 0 < step != kept and _have_returned_by_themselves(job):

@@ -20,7 +20,7 @@ from ..state.events import Attached, Opened
 from ..state.job_state import STOP_GRACE_S, JobState
 from ..state.phase import IN_THE_FUNCTION, JobPhase, Timer
 from ..state.roster import is_being_renewed
-from . import ending, last_work, planning, running
+from . import copying, ending, planning, running
 
 AGE_TICK_S = 10.0
 """With `exit_duration_in_mins`, the journal gets an event at this interval, from which a successor learns the age."""
@@ -140,7 +140,7 @@ def _restart_timers(job: JobState) -> None:
     # These records hold times of the previous controller's clock.
     job.stop.reasons.clear()
     progress.on_failover(job)
-    last_work.on_failover(job)
+    copying.on_failover(job)
     job.round.hang.heartbeat_at.clear()
     job.round.hang.printed_at = job.now
     # Agents that have stopped their ranks do not reconnect.

@@ -9,15 +9,14 @@ from ....protocol.host.grouping import grouped
 from ....protocol.host.host_lists import BadHostList, expand
 from ....protocol.host.text import counted, excerpt
 from ..policies.placement.placement import CannotPlace
-from ..policies.stops import stopping
 from ..state import wording
 from ..state.commands import Answer
-from ..state.events import OperatorAsked, StopAsked
+from ..state.events import OperatorAsked
 from ..state.job_state import JobState
 from ..state.operator import PendingRequest
 from ..state.phase import ENDING, IN_THE_FUNCTION, Timer
 from ..state.roster import COMING, SlotRecord
-from . import operator_rollback, planned_restart, requested_steps
+from . import operator_rollback, operator_stop, planned_restart, requested_steps
 
 ANSWERS_KEPT = 1000
 """How many answers are kept for requests that arrive twice. A client repeats its request only for seconds."""
@@ -35,9 +34,11 @@ def on_request(job: JobState, event: OperatorAsked) -> None:
         _accept(job, request)
     else:
         refusal = _execute(job, request)
-        if request.waits and not refusal and job.stop.planned and job.phase in IN_THE_FUNCTION:
+        is_restart = request.action is not Action.STOP and job.stop.planned and job.phase in IN_THE_FUNCTION
+        if request.waits and not refusal and is_restart:
             job.stop.operators.append(request.name)
-        job.answer(Answer(request.name, refusal, is_final=request.name not in job.stop.operators))
+        is_final = request.name not in (*job.stop.operators, *job.stop.stoppers)
+        job.answer(Answer(request.name, refusal, is_final=is_final))
     if len(answers) > ANSWERS_KEPT:
         # Drop the oldest final answer. The others belong to requests that are under way, which must not run twice.
         del answers[next(name for name, answer in answers.items() if answer.is_final)]
@@ -45,6 +46,7 @@ def on_request(job: JobState, event: OperatorAsked) -> None:
 
 def _title(request: OperatorRequest) -> str:
     words = [request.target, str(request.step) if request.step >= 0 else "", "--keep" if request.keeps else ""]
+    words.append("--force" if request.forces else "")
     words += (f"{name}={show(value).removesuffix(' s')}" for name, value in request.values.items())
     given = excerpt(" ".join(filter(None, words)))
     return f"perdure {request.action.value}{f' {given}' if given else ''} by {request.who}"
@@ -89,8 +91,7 @@ def _execute(job: JobState, request: OperatorRequest) -> str:
         case Action.STOP:
             if job.phase in ENDING:
                 return "the job is already ending"
-            job.editions.ends_with_attempt = True
-            stopping.on_request(job, StopAsked(request.code, why))
+            operator_stop.begin(job, request, why)
             return ""
         case Action.DRAIN:
             return _drain(job, request.target, why)

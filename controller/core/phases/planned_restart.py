@@ -20,7 +20,7 @@ from ..policies.placement.placement import CannotPlace, world_size
 from ..policies.placement.segments import count_usable
 from ..policies.stops import stopping
 from ..saves import orders
-from ..saves.resume import resumable
+from ..saves.safety import Loss, safe_step
 from ..saves.tiers import shard_replication
 from ..saves.tracking import outcomes
 from ..state import wording
@@ -133,7 +133,7 @@ def _begin(job: JobState, why: str) -> None:
 
 def why_over(job: JobState) -> str:
     """Return why the job's training is over, or an empty string."""
-    if job.phase in ENDING or job.stop.request is not None:
+    if job.phase in ENDING or job.stop.request is not None or job.stop.asked is not None:
         return "the job is already ending"
     return "the training is complete" if job.phase is JobPhase.RELEASED else ""
 
@@ -218,7 +218,7 @@ def _describe_loss(job: JobState) -> str:
     """Explain why ranks that have left for a planned restart will repeat steps, or return an empty string."""
     step = job.stop.step
     error = outcomes.current(job).drop_in_error
-    if step <= 0 or outcomes.is_stored(job, step) or resumable.last_step(job) >= step:
+    if step <= 0 or outcomes.is_stored(job, step) or safe_step(job, Loss.JOB) >= step:
         return ""
     if any(record.local.sound for record in job.saves.of_step(step)) or not (error or outcomes.uses_checkpointer(job)):
         return ""

@@ -11,9 +11,11 @@ Rules:
    return while others train on.
 5. An operator's command receives the outcome.
 6. No user has asked for a preventive move, so that is also called off if the loop may not save its last step.
+7. `perdure stop` begins in the same way (`operator_stop.py`).
 """
 
 from ....protocol.checkpoints import Tier
+from ....protocol.exit_codes import ExitCode
 from ....protocol.log_events.job import CalledOffEvent
 from ..agents import sizing
 from ..policies.nodes import move_conditions, move_outcome
@@ -93,6 +95,8 @@ def _objection_to_move(job: JobState) -> str | None:
 def _objection(job: JobState) -> str:
     """Return the first reason against the restart that a rank has reported, or an empty string."""
     starts_processes = job.stop.renews or job.budget.recovery.restarts_processes(job.settings)
+    if job.stop.asked is not None:
+        starts_processes = False
     for rank, record in job.round.assignments.items():
         if record.state.unwritable:
             return f"rank {rank} on {record.node} cannot save a checkpoint: {record.state.unwritable}"
@@ -110,6 +114,8 @@ def _follow_checkpoint(job: JobState, tentative: TentativeRestart) -> bool:
     all_wait = len(tentative.waiting) == job.round.size
     # Step 0 stands for a loop that saves only after `should_stop`, so there is no checkpoint to wait for.
     may_leave = _can_resume_from(job, step) if step else not _error_of(job, step)
+    if not step and job.command_limits.saves_itself and 0 not in tentative.waiting:
+        may_leave = False  # the framework may have saved the step, and rank 0 reports the outcome before it waits
     if why := _objection_to_move(job):
         if all_wait:
             return _call_off(job, tentative, why)
@@ -141,6 +147,8 @@ def _error_of(job: JobState, step: int) -> str:
     """Return why the checkpoint of `step` has failed or, for step 0, why the next one probably will."""
     if not step and _must_have_saved(job):
         return "the loop has not saved the step before it has checked for a stop"
+    if not step and job.stop.asked is not None:  # an earlier failure may be over, and must not keep the job running
+        return outcomes.error_of(job, job.stop.step) or ""
     if not step:
         known = outcomes.current(job)
         # A refusal is known to be over, because every rank has just written a small file.
@@ -156,8 +164,14 @@ def _error_of(job: JobState, step: int) -> str:
 def _call_off(job: JobState, tentative: TentativeRestart, why: str) -> bool:
     assert job.stop.request is None, "a stop request makes the restart final, so resetting `job.stop` loses none"
     text = f"called off, and training continues: {why}"
-    job.log(CalledOffEvent(f"{job.stop.planned}: {text}", level="error"))
     answer_operators(job, text)
+    if job.stop.asked is not None:
+        job.editions.ends_with_attempt = False
+        command = "stop --requeue --force" if job.stop.asked.code == ExitCode.REQUEUE else "stop --force"
+        text += f"; repair that and try again, or give up the unsaved steps with {job.recommended(command)}"
+    for name in job.stop.stoppers:
+        job.answer(Answer(name, text))
+    job.log(CalledOffEvent(f"{job.stop.planned}: {text}", level="error"))
     for record in tentative.drained:
         # An eviction cannot be taken back.
         if not record.agent.evicted:
@@ -174,7 +188,7 @@ def _call_off(job: JobState, tentative: TentativeRestart, why: str) -> bool:
     job.stop = StopState()
     # Ranks echo this count, so their replies to this stop are not taken for replies to a later one.
     job.round.checkpoints.called_off += 1
-    job.disarm(Timer.GRACE, Timer.PARKED)
+    job.disarm(Timer.GRACE, Timer.PARKED, Timer.SLOW_STOP)
     sizing.expect_growth(job)
     if Timer.GROW in job.timers:
         job.arm(Timer.GROW, GROW_AGAIN_S)

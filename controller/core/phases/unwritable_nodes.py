@@ -12,7 +12,7 @@ The response:
 4. Hot spares that have passed the test take over at once if the steps in memory survive a move. Otherwise they do so
    after PATIENCE_S, because the mount may recover. Another test precedes each move.
 5. No save follows the last one. So at the end of the training one failure suffices, and the move does not wait.
-   A write that fails only after the function has completed is left to the final copy (`saves/tiers/final_copy.py`).
+   A write that fails only after the function has completed is left to the final copy (`phases/copying.py`).
 6. The move ends the round like a fault, and uses no restart budget. A planned restart would need the very checkpoint
    that cannot be written, whereas a rescue or a standby checkpoint can use the local tier or a replica.
 7. A suspect gets ranks only if no other node is left, and the requeue avoids it. It is cleared if the error follows its

@@ -37,7 +37,7 @@ from ..state.round import RoundState
 from ..state.saves import CheckpointKind, CheckpointRecord, PendingCommit, TierState
 from . import orders, retention
 from .after_fault import carried_writes, standbys
-from .tiers import disk_space, final_copy, replication_time, shard_replication, spills, untracked
+from .tiers import disk_space, durable_copy, replication_time, shard_replication, spills, untracked
 from .tracking import (
     cancellation,
     extras,
@@ -48,7 +48,6 @@ from .tracking import (
     outcomes,
     progress,
     record_limits,
-    repeated_save,
     speeds,
 )
 from .trust import certification
@@ -109,8 +108,8 @@ def _started(job: JobState, report: SaveReport) -> None:
 
 def _take_shard(job: JobState, report: SaveReport, agent: AgentRecord, *, from_scan: bool) -> None:
     """Apply a report that one shard has advanced, is written or has failed."""
-    if final_copy.concerns(job, report):
-        if record := final_copy.take(job, report, agent):
+    if report.is_copy or (report.tier is Tier.DURABLE and job.copy.is_copying(report.save)):
+        if report.is_copy and (record := durable_copy.take(job, report, agent)):
             _complete(job, record, Tier.DURABLE, None, agent)
         return
     if _round_of(job, report) is not None and lower_steps.is_below_resume(job, report.save.step):
@@ -225,7 +224,7 @@ def _written(job: JobState, report: SaveReport, agent: AgentRecord, *, from_scan
         retention.drop(job, record, report.tier)
     elif is_last_shard:
         _complete(job, record, report.tier, round, agent)
-    elif on_tier.cannot_complete(record.world_size):
+    elif record.is_futile(report.tier):
         # The last report may be a success although another rank has failed before.
         retention.drop(job, record, report.tier)
 
@@ -426,7 +425,7 @@ def _failed(job: JobState, report: SaveReport, *, from_scan: bool) -> None:
     # A rescue may write the shard again, so a failure at its step is not final.
     if not on_tier.dropped and 0 <= report.rank < record.world_size and record.step != job.round.rescue.step:
         on_tier.failed.add(report.rank)
-        if on_tier.cannot_complete(record.world_size):
+        if record.is_futile(report.tier):
             retention.drop(job, record, report.tier)
         cancellation.consider(job, record)
 
@@ -680,7 +679,6 @@ def _committed(job: JobState, report: SaveReport, agent: AgentRecord, *, from_sc
 def _mark_committed(job: JobState, record: CheckpointRecord, report: SaveReport) -> None:
     record.durable.move_to(TierState.COMMITTED)
     outcomes.note_stored(job, record.save)
-    repeated_save.drop_first_attempt(job, record)
     record.durable.digests = {}  # 10 MB with 100,000 ranks, and the job may keep thousands of saves
     record.durable.nbytes = record.durable.nbytes or report.nbytes
     orders.end_commit(job, record.save)
@@ -689,9 +687,12 @@ def _mark_committed(job: JobState, record: CheckpointRecord, report: SaveReport)
 def _note_new_commit(job: JobState, record: CheckpointRecord, report: SaveReport) -> None:
     """Log a commit that has just happened, and count and time it if the checkpoint is this job's."""
     _log_commit(job, record, max(record.durable.seconds, report.seconds))
-    node_failures.note_committed(job, record.save)
     if record.ours:
         _count_as_saved(job, record, Tier.DURABLE)
+    if job.copy.is_copying(record.save):  # it shows neither that the ranks can write, nor how long they take
+        return
+    node_failures.note_committed(job, record.save)
+    if record.ours:
         lead_time.note_own_checkpoint(job, record.durable.seconds + report.seconds)
     # Extra checkpoints do not accumulate, and none follows the last one.
     if record.ours and not record.is_extra and not record.is_last:
@@ -766,7 +767,7 @@ def _retry_over_found(job: JobState, pending_commit: PendingCommit, agent: Agent
 def _commit_failed(job: JobState, report: SaveReport, agent: AgentRecord, *, from_scan: bool) -> None:
     """Handle a failed or delayed commit, or an uncommitted checkpoint that the initial scan has found."""
     if from_scan:
-        if report.save.attempt_id != job.attempt_id:
+        if report.save.attempt_id != job.attempt_id and not job.copy.is_copying(report.save):
             orders.prune_durable(job, report.save, agent)  # left unfinished by an earlier job
         return
     pending_commit = job.saves.commits.get(report.save)

@@ -16,7 +16,7 @@ those in a directory that the job has left (`policies/requests/directory_move.py
 array element has inherited from a killed sibling (`inherited.py`), and the last one before a GPU's memory error
 (`phases/preventive_moves.py`). An earlier job's extra checkpoint is retained like a regular one, but it displaces only
 its like (`extras.py`). The final copy and its original stay, because it has the highest step even if it is not the
-newest, and the job makes no second one.
+newest. The original of an earlier copy stays while it is read, unless the tier is tight.
 
 While the loss is not finite, the last good checkpoint stays too, whatever its kind (`divergence.py`). On the local
 tier, it takes the place of the second newest. With `most_recent_k = 1`, the previous durable checkpoint may yet turn
@@ -96,7 +96,7 @@ def reopen(job: JobState, save: SaveId, tier: Tier) -> None:
 def drop_unfinished(job: JobState) -> None:
     """Delete the unfinished checkpoints of earlier rounds. Called when a new round is planned."""
     earlier = [record for record in job.saves.records.values() if is_over(job, record.save)]
-    for record in earlier:
+    for record in (record for record in earlier if not job.copy.is_copying(record.save)):
         for tier, on_tier in record.on.items():
             if on_tier.is_present and not (on_tier.complete or on_tier.is_carried):
                 drop(job, record, tier)
@@ -325,8 +325,8 @@ def is_recent_history(job: JobState, record: CheckpointRecord) -> bool:
 
 
 def _may_be_in_use(job: JobState, record: CheckpointRecord) -> bool:
-    """Whether a rank, a rollback or the final copy may need the checkpoint, or its quarantine may be lifted."""
-    if record is job.final_copy.record:
+    """Whether a rank, a rollback or a copy to `save` may need the checkpoint, or its quarantine may be lifted."""
+    if record is job.copy.record and (job.copy.is_final or (job.copy.is_active and not tight_tier.may_make_room(job))):
         return True
     if any(pending.request.step == record.step and not pending.is_applied for pending in job.operator.pending):
         return True

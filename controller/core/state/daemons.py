@@ -31,6 +31,11 @@ class CheckpointDaemons:
         speaker = self.speaker(node)
         return speaker.daemon_address if speaker is not None else ""
 
+    @cached_property
+    def remaining(self) -> frozenset[str]:
+        """The nodes with an agent that is connected, or may still reconnect."""
+        return frozenset(agent.node for agent in self._roster.agents.values() if not agent.lost)
+
     def reachable(self) -> frozenset[str]:
         """Return the nodes whose checkpoint shards every rank can read."""
         speakers = self.speakers

@@ -21,6 +21,7 @@ from ....protocol.log_events.faults import NodeHealthEvent, SuspectEvent
 from ....protocol.log_events.job import EndingEvent, OperatorEvent, StopStepEvent
 from ....protocol.messages.controller_agent import Directive, ExplicitSetting
 from ....protocol.names import AgentName, Slot
+from ....protocol.reports.risk import Gap
 from ....protocol.settings import Settings
 from . import wording
 from .bad_ports import BadPorts
@@ -30,10 +31,10 @@ from .commands import Answer, Command, Log
 from .daemons import CheckpointDaemons
 from .debuggers import Debuggers
 from .diagnoses import Diagnoses
+from .durable_copy import DurableCopy
 from .editions import Editions
 from .events import StopAsked
 from .file_systems import FileSystems
-from .final_copy import FinalCopy
 from .learning import Learning
 from .operator import OperatorState, PendingRequest
 from .optional_parts import PartsState
@@ -116,6 +117,10 @@ class StopState(msgspec.Struct):
 
     request: StopAsked | None = None
     """The request to end the job, if any."""
+    asked: StopAsked | None = None
+    """The request of `perdure stop`, while it can be called off; see `phases/operator_stop.py`."""
+    stoppers: list[str] = []
+    """The names of the operator requests that wait for its outcome."""
     cause: str | None = None
     """Why Slurm has sent the signal behind `request`, if that is known; see `policies/stops/stop_cause.py`."""
     awaits_cause: bool = False
@@ -246,7 +251,7 @@ class JobState(msgspec.Struct):
     """The death that determines the job's exit code."""
     failed_import: FailedImport | None = None
     saves: Saves = field(default_factory=Saves)
-    final_copy: FinalCopy = field(default_factory=FinalCopy)
+    copy: DurableCopy = field(default_factory=DurableCopy)
     outcomes: dict[int, SaveOutcomes] = {}
     """How the newest checkpoints of each resilient function have ended."""
     speeds: Speeds = field(default_factory=Speeds)
@@ -331,7 +336,7 @@ class JobState(msgspec.Struct):
     @property
     def has_dismissed_agents(self) -> bool:
         """Whether the agents exit as soon as they have stopped their ranks."""
-        return self.phase in ENDING and not self.saves.carried and not self.final_copy.is_active
+        return self.phase in ENDING and not self.saves.carried and not self.copy.is_active
 
     @property
     def has_local_tier(self) -> bool:
@@ -341,6 +346,23 @@ class JobState(msgspec.Struct):
     def needs_local_tier(self) -> bool:
         """Whether the job has a local tier that it cannot do without."""
         return self.has_local_tier and not self.settings.has_optional_tier
+
+    @property
+    def is_save_frameworks(self) -> bool:
+        """Whether the script's framework writes its own checkpoints to `save`."""
+        return self.script.limits.saves_itself and self.settings.trainer_save_dir == self.settings.save
+
+    @property
+    def may_load_unseen(self) -> bool:
+        """Whether the script or its framework may load another checkpoint than the round's."""
+        if self.settings.trainer_save_dir is not None or self.risk.latest.first_gap is Gap.OWN_CHECKPOINTS:
+            return True
+        return self.script.own_saves_round >= 0 or self.script.framework_function == self.completed
+
+    @property
+    def round_function(self) -> int:
+        """The index of the resilient function that the latest round has run."""
+        return self.function_of(self.save_id(0)) if self.round.assignments else 0
 
     @property
     def late_code(self) -> int:

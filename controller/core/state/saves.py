@@ -195,9 +195,9 @@ class CheckpointKind(str, Enum):
     PRECAUTION = "precaution"
     """The next step was expected to evaluate or save; see `checkpoint_io/saving/precautions.py`."""
     SPILL = "spill"
-    """It also went to the durable tier, because the local tier was failing; see `saves/tiers/spills.py`."""
+    """It also went to the durable tier, because a tier was failing; see `saves/tiers/spills.py`."""
     FINAL_COPY = "final_copy"
-    """It was copied to the durable tier only because the job ended; see `phases/last_work.py`."""
+    """It was copied to the durable tier only because the job ended; see `phases/copying.py`."""
 
 
 @dataclass(slots=True)
@@ -265,6 +265,13 @@ class CheckpointRecord:
         else:
             self.durable.lose_name()
 
+    def is_futile(self, tier: Tier) -> bool:
+        """Whether the shards on `tier` can never complete. A copy supplies those of writer processes that have died."""
+        on_tier = self.on[tier]
+        if not on_tier.cannot_complete(self.world_size):
+            return False
+        return not (self.local.sound and set(on_tier.failures.values()) == {ShardFailure.WRITER_GONE})
+
     def has_reported(self, rank: int) -> bool:
         """Whether `rank` has reported on its shard of this checkpoint, on either tier."""
         return self.durable.has_reported(rank) or self.local.has_reported(rank)
@@ -284,15 +291,15 @@ class CheckpointRecord:
         """Whether every rank can resume from this checkpoint on the durable tier."""
         return self.is_committed and self.durable.sound and not self.durable.bad_shards
 
-    def local_is_good(self, reachable: frozenset[str]) -> bool:
-        """Whether every rank can resume from this checkpoint's local shards on the nodes in `reachable`."""
+    def local_is_good(self, reachable: frozenset[str], *, copies: int = 1) -> bool:
+        """Whether at least `copies` of the nodes in `reachable` have each local shard, which a resume needs."""
         local = self.local
         if not local.sound:
             return False
         bad = local.bad_shards
         holders = local.holders
         for rank in range(self.world_size):
-            if not any(node in reachable and (rank, node) not in bad for node in holders.get(rank, ())):
+            if sum(node in reachable and (rank, node) not in bad for node in holders.get(rank, ())) < copies:
                 return False
         return True
 

@@ -235,7 +235,7 @@ def test_the_end_waits_for_delayed_replacement_of_a_lost_spares_replicas() -> No
     assert crowd.job.state.saves.copying.total() == 8
     crowd.take(storms.daemons_finish(crowd))
     assert crowd.job.state.phase is JobPhase.STOPPING
-    assert [len(shards) for shards in crowd.job.state.final_copy.orders.values()] == [8] * 125
+    assert [len(shards) for shards in crowd.job.state.copy.orders.values()] == [8] * 125
 
 
 @pytest.mark.parametrize("away", [1, 70])

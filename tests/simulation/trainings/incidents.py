@@ -140,7 +140,9 @@ def _ask(attempt: Attempt, action: Action, target: str = "", code: int = 0) -> N
     if attempt.controller.up and attempt.controller.finished is None:
         if action is Action.STOP:
             attempt.note_stop(code)
-        request = OperatorRequest(str(attempt.clock.steps), action, "ada", target, code)
+        request = OperatorRequest(
+            str(attempt.clock.steps), action, "ada", target, code, forces=code == ExitCode.REQUEUE
+        )
         attempt.controller.decide(OperatorAsked(request))
 
 

@@ -11,7 +11,7 @@ from perdure.controller.core.phases import operator_rollback, planning, tentativ
 from perdure.controller.core.policies.retries import escalation, giving_up
 from perdure.controller.core.saves.after_fault import rescue, write_policy, writes
 from perdure.controller.core.saves.resume import rollback
-from perdure.controller.core.saves.tiers import final_choice, spills
+from perdure.controller.core.saves.tiers import copy_choice, spills
 from perdure.controller.core.saves.tracking import lower_steps, outcomes, repeated_save
 from perdure.controller.core.saves.trust import quarantine, trust
 from perdure.controller.core.state.budget import Budget
@@ -279,7 +279,7 @@ FAULTS = {
     ),
     "a job ends with its newest step on the local tier": (
         Rule.NOTHING_BEHIND, "only on the local tier", 0,
-        [(final_choice, "choose", returns(None))],
+        [(copy_choice, "choose", returns(None))],
     ),
 }  # fmt: skip
 """For each fault: its rule, a part of the violation's text, the first seed to try, and the patches that cause it.

@@ -3,7 +3,8 @@
 from .....protocol.exit_codes import ExitCode
 from .....protocol.faults import ExpiredTimeout, FaultKind
 from .....protocol.host.text import counted, lasting
-from ...saves.resume import reached, resumable
+from ...saves.resume import reached
+from ...saves.safety import Loss, safe_step
 from ...saves.trust import quarantine
 from ...state import script_errors, wording
 from ...state.blame import RootCause
@@ -69,7 +70,7 @@ def _end(job: JobState, blame: RootCause, reason: str, timeout: ExpiredTimeout |
     elif retry:
         suspect_nodes.avoid_suspect(job, blame)
     is_error = blame.cause.fault.kind in (FaultKind.EXCEPTION, FaultKind.EXIT)
-    has_checkpoint = job.round.resumes_from is not None or resumable.last_step(job) >= 0
+    has_checkpoint = job.round.resumes_from is not None or safe_step(job, Loss.JOB) >= 0
     if blame.cause.fault.is_end_of_data:
         reason += "; the data has ended before the last step"
     if is_error and has_checkpoint:

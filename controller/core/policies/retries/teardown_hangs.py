@@ -7,7 +7,7 @@ its time, because the training's result is stored. Without that checkpoint, the 
 
 from .....protocol.control.script_requests import TeardownBegun
 from .....protocol.exit_codes import ExitCode
-from ...saves.resume import resumable
+from ...saves.safety import Loss, safe_step
 from ...state import wording
 from ...state.blame import HANGS, RootCause
 from ...state.job_state import JobState
@@ -21,7 +21,7 @@ def end_if_repeated(job: JobState, blame: RootCause) -> bool:
     """Record a hang in the teardown of a stored training, and end the job at the second. Return whether it ends."""
     if blame.cause.fault.kind not in HANGS or job.script.teardown_round != job.round.index:
         return False
-    step = resumable.last_step(job)
+    step = safe_step(job, Loss.JOB)
     if step < max(job.budget.reached, 0):
         return False
     # The record of errors outlives a requeue, and a rollback clears it.

@@ -27,7 +27,7 @@ from .....protocol.messages.controller_agent import SlotPhase
 from ...agents import links
 from ...saves import orders
 from ...saves.after_fault import carried_writes, costs, write_policy
-from ...saves.tiers import final_choice, shard_replication
+from ...saves.tiers import shard_replication
 from ...saves.tracking import lead_time, missed_saves, outcomes, progress
 from ...state import wording
 from ...state.events import SlurmAnswered, StopAsked
@@ -51,7 +51,7 @@ def on_request(job: JobState, event: StopAsked) -> None:
     # An agent sends only one request, so a repeat from it is a resend after a failover.
     again = not event.agent and at - stop.reasons.setdefault(event.reason, at) >= echo_s
     if event.is_second:
-        job.final_copy.fail(REPEATED)
+        job.copy.refusal = REPEATED
     if stop.request is None:
         stop.request = event
         stop_cause.ask(job)
@@ -77,7 +77,7 @@ def on_request(job: JobState, event: StopAsked) -> None:
         if job.phase is JobPhase.STOPPING and job.code == ExitCode.REQUEUE:
             job.override_end(event.code, event.reason, level=ASKED)
     elif again:
-        job.final_copy.fail(REPEATED)
+        job.copy.refusal = REPEATED
         carried_writes.give_up_all(job, REPEATED)
         end(job)
 
@@ -99,7 +99,8 @@ def _begin(job: JobState) -> None:
     links.limit_wait(job, lead_s(job) if job.roster.attached else job.settings.termination_grace_time)
     start_deadline(job)
     how = "get SIGTERM" if job.round.is_unmodified_script else "stop after the same step"
-    stop_cause.announce(job, f"all ranks {how}, within {_limit(job)}")
+    if job.stop.request is not job.stop.asked:  # which the log has announced
+        stop_cause.announce(job, f"all ranks {how}, within {_limit(job)}")
     job.touch_all()
 
 
@@ -138,7 +139,7 @@ def end(job: JobState) -> bool:
     links.limit_wait(job, job.settings.termination_grace_time)
     is_storing = orders.is_committing(job) or bool(job.saves.carried)
     if code == ExitCode.COMPLETED and not is_storing:  # otherwise `ending.py` checks after the commit
-        code, reason = final_choice.checked_end(job, reason)
+        code, reason = outcomes.checked_end(job, reason)
     ended = job.end(code, reason, level="error" if code == ExitCode.NOT_STORED else ASKED)
     if ended and job.saves.carried:
         job.arm(Timer.STOP, max(job.stop.until - job.now, 0.0))

@@ -13,7 +13,7 @@ from .....protocol.control.script_requests import FrameworkSave
 from .....protocol.faults import Fault
 from .....protocol.log_events.checkpoints import SaveFailedEvent, SaveStalledEvent
 from ...state.job_state import JobState
-from ..resume import resumable
+from ..safety import Loss, safe_step
 from ..tracking import node_failures, outcomes
 
 
@@ -36,7 +36,7 @@ def _on_failure(job: JobState, event: FrameworkSave, error: str) -> None:
     job.speeds.failing[Tier.DURABLE] = save
     job.saves.tallies[Tier.DURABLE].note(job.function_of(save), event.step, tried=True)
     newest = "no checkpoint is committed"
-    if (step := resumable.last_step(job)) >= 0:
+    if (step := safe_step(job, Loss.JOB)) >= 0:
         newest = f"the newest committed checkpoint is of step {step}"
     job.log(SaveFailedEvent(f"{save}: {why}; {newest}", level="warning", step=event.step, tier=Tier.DURABLE.value))
     node_failures.note_failed(job, save, event.rank, event.directory, is_full=event.is_full)

@@ -1,12 +1,12 @@
 """Finds how far the training has come in all of its attempts, from their counts and from its checkpoints."""
 
 from ...state.job_state import JobState
-from . import resumable
+from ..safety import Loss, safe_step
 
 
 def highest_step(job: JobState) -> int:
     """Return the highest step of the current resilient function that this attempt or an earlier one has reported."""
-    steps = [job.budget.reached, job.round.resumed_step or -1, resumable.last_step(job)]
+    steps = [job.budget.reached, job.round.resumed_step or -1, safe_step(job, Loss.JOB)]
     function, step = job.retries.earlier_progress
     if function == job.completed:
         steps.append(step)

@@ -1,21 +1,10 @@
-"""Finds the step that the next round, or a later attempt of the job, would resume from if nothing more were saved."""
+"""Finds how far the latest round has saved its own work, for the decisions about what it still has to save.
 
-from .....protocol.checkpoints import abandoned_by_rollback
+Unlike `safety.py`, these functions count on writes and commits that are under way.
+"""
+
 from ...state.job_state import JobState
 from ...state.saves import CheckpointRecord
-
-
-def last_step(job: JobState) -> int:
-    """Return the step of the current resilient function's best committed checkpoint, or -1 if there is none.
-
-    The local tier does not count, because another attempt may run on other nodes.
-    """
-    function = job.function_of(job.save_id(0)) if job.round.assignments else 0
-    good = [r for r in job.saves.records.values() if r.durable_is_good and r.function == function]
-    good = [record for record in good if not job.training.abandons(record)]
-    left = abandoned_by_rollback((record.save for record in good), youngest=job.attempt_id)
-    frameworks = job.script.framework_step if job.script.framework_function == function else -1
-    return max([frameworks, *(record.step for record in good if record.save not in left)])
 
 
 def usable_step(job: JobState, *, durable: bool = False) -> int:
@@ -31,7 +20,7 @@ def usable_step(job: JobState, *, durable: bool = False) -> int:
             return False  # the trainer has declined it
         if _is_durable(record):
             return True
-        if durable:
+        if durable and not job.copy.is_copying(record.save):
             return False
         return record.local.is_expected or record.local_is_good(reachable)
 

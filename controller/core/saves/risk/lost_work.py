@@ -20,12 +20,13 @@ from .....protocol.log_events.faults import LostWorkEvent
 from .....protocol.lost_work import LossReason, Setback
 from .....protocol.names import NO_ROUND
 from .....protocol.optional.parts import OptionalPart
-from .....protocol.reports.risk import Gap
 from ...state.events import SetbackFound
 from ...state.job_state import JobState
 from ...state.phase import IN_THE_FUNCTION, JobPhase
 from ...state.risk import RoundRisk
-from ..resume import resumable, rollback
+from ..resume import rollback
+from ..safety import Loss, safe_step
+from ..tracking import outcomes
 from . import loss_reasons
 
 _LOST_WITH_AGENT = (FaultKind.NODE_LOST, FaultKind.AGENT_LOST)
@@ -75,7 +76,7 @@ def if_killed(job: JobState, pinged_step: int) -> Setback | None:
     facts = job.risk.of_round(job.round.index)
     if job.phase is JobPhase.ENDED or not _is_training(job):
         return None
-    kept_step = max(resumable.last_step(job), 0)
+    kept_step = max(safe_step(job, Loss.JOB), 0)
     setback = _current(job)
     if facts.promise is not None and job.phase in (*IN_THE_FUNCTION, JobPhase.ABORTING):
         setback = _new_setback(job, pinged_step - facts.unfinished_steps, kept_step, is_node_lost=True, is_killed=True)
@@ -85,20 +86,20 @@ def if_killed(job: JobState, pinged_step: int) -> Setback | None:
 
 
 def describe_unsaved(job: JobState) -> str | None:
-    """Return the steps that a failed job has lost, for its last line."""
+    """Return the steps that a job has lost at a failure or a stop, for its last line."""
+    round = job.round
     setback = _current(job)
-    safe_step = resumable.last_step(job)
-    if setback is None or job.code == ExitCode.COMPLETED or job.round.is_unmodified_script:
+    finished_step = _finished_step(job, job.risk.latest)
+    if job.stop.request is not None and round.has_any_left():
+        finished_step = max(finished_step, job.stop.step)
+    elif setback is None or (job.code == ExitCode.COMPLETED and job.stop.request is None):
         return None
-    if job.stop.request is not None and not job.round.faults.reports:
-        return None  # a stop has a line of its own
-    protection = job.risk.latest.protection
-    if safe_step < 0 and (protection is None or _framework_chooses(job)):
+    else:
+        finished_step = max(finished_step, setback.finished_step)
+    stored_step = outcomes.newest_stored_step(job)
+    if round.is_unmodified_script or (stored_step < 0 and (job.risk.latest.protection is None or job.may_load_unseen)):
         return None  # the script may have checkpoints that perdure does not know of
-    if job.settings.save is None:
-        safe_step = max(safe_step, resumable.usable_step(job))
-    finished_step = max(setback.finished_step, _finished_step(job, job.risk.latest))
-    lost_steps = finished_step - max(safe_step, 0)
+    lost_steps = finished_step - max(stored_step, 0)
     if lost_steps <= 0:
         return None
     return f"{counted(lost_steps, 'finished step')} lost, up to step {finished_step}"
@@ -130,7 +131,7 @@ def _new_setback(
         finished_step=finished_step,
         kept_step=kept_step,
         is_node_lost=is_node_lost,
-        framework_chooses=_framework_chooses(job),
+        framework_chooses=job.may_load_unseen,
         step_s=facts.step_s,
     )
     if facts.promise is None:
@@ -157,9 +158,7 @@ def _finished_step(job: JobState, facts: RoundRisk) -> int:
 
 
 def _kept_step(job: JobState) -> int:
-    if job.script.framework_function == job.completed:
-        return max(resumable.usable_step(job), job.script.framework_step)
-    return max(resumable.usable_step(job), 0)
+    return max(safe_step(job, Loss.PROCESS, job.completed), 0)
 
 
 def _fallen_back(job: JobState, setback: Setback, step: int) -> Setback:
@@ -216,13 +215,6 @@ def _inherited(job: JobState) -> Setback | None:
         if setback is not None and setback.attempt_id == previous_id:
             return replace(setback, attempt_id=job.attempt_id, round=NO_ROUND)
     return None
-
-
-def _framework_chooses(job: JobState) -> bool:
-    """Whether the script or its framework may load another checkpoint than the round's."""
-    if job.settings.trainer_save_dir is not None or job.risk.latest.first_gap is Gap.OWN_CHECKPOINTS:
-        return True
-    return job.script.own_saves_round >= 0 or job.script.framework_function == job.completed
 
 
 def _first_step(job: JobState, setback: Setback) -> int | None:

@@ -7,6 +7,7 @@ Rules:
    checkpoints count only once one has been replicated, because the time for that is part of the cost.
 3. A cause is what a rank has observed or a setting states. Without one, none is named.
 4. The steps during a write are at risk too. A shorter interval counts only from the tier's next checkpoint on.
+   No figure is less than the distance to the newest step that survives that fault (`safety.py`).
 5. Each situation is logged once for the job. The line is repeated if a figure has changed by a large factor.
 6. The first line waits until the automatic intervals are known, because users judge the job by it. A job that ends or
    stalls before that logs the figures that it has.
@@ -24,6 +25,7 @@ from .....protocol.reports.risk import MOST_PROVISIONAL_STEPS, Gap, Protection, 
 from ...state.job_state import JobState
 from ...state.phase import ENDING, Timer
 from ...state.risk import HeldLine, Promise, RoundRisk, Situation, Source, WorkAtRisk
+from ..safety import Loss, safe_step
 from ..tiers import implied_tier, replication_time
 from ..tracking import speeds
 
@@ -193,13 +195,13 @@ def _has_automatic_interval(job: JobState, work: WorkAtRisk) -> bool:
     return intervals.get(work.source) == "auto"
 
 
-def assess(job: JobState) -> Risk | None:
-    """Return what a fault would cost now, or None until the round has measured that."""
+def assess(job: JobState, pinged_step: int = -1) -> Risk | None:
+    """Return what a fault would cost now, or None until the round has measured that. The core itself sees no pings."""
     facts = job.risk.of_round(job.round.index)
     protection = facts.protection
     if protection is None or OptionalPart.RISK_REPORT in job.parts.off:
         return None
-    on_node, off_node = _sources(job, facts, protection)
+    on_node, off_node = _sources(job, facts, protection, pinged_step)
     promise = Promise(_best_first([*on_node, *off_node]), _best_first(off_node))
     process = promise.process[0]
     node = promise.node[0]
@@ -240,7 +242,9 @@ def why_no_copy(job: JobState, rank: int, *, has_any_replicas: bool) -> str | No
     return facts.cause_of(Gap.DIFFERING_ENTRY) or facts.cause_of(Gap.NO_REPLICA)
 
 
-def _sources(job: JobState, facts: RoundRisk, protection: Protection) -> tuple[list[WorkAtRisk], list[WorkAtRisk]]:
+def _sources(
+    job: JobState, facts: RoundRisk, protection: Protection, pinged_step: int
+) -> tuple[list[WorkAtRisk], list[WorkAtRisk]]:
     """Return the sources of a resume that are lost with a node, and those that survive it."""
     settings = job.settings
     if facts.first_gap is Gap.NO_BOUNDARY and job.keeps_saves:
@@ -249,12 +253,13 @@ def _sources(job: JobState, facts: RoundRisk, protection: Protection) -> tuple[l
     on_node: list[WorkAtRisk] = []
     if settings.save is not None or facts.first_gap is Gap.OWN_CHECKPOINTS:
         steps = _steps_until_written(job, facts, protection, Tier.DURABLE)
-        off_node.append(WorkAtRisk(Source.DURABLE, steps))
+        off_node.append(WorkAtRisk(Source.DURABLE, _with_lag(job, steps, Loss.JOB, pinged_step)))
     if job.has_local_tier and protection.has_local_tier and job.round.transfers.tier_obstacle is None:
         steps = _steps_until_written(job, facts, protection, Tier.LOCAL)
-        on_node.append(WorkAtRisk(Source.LOCAL, steps))
+        on_node.append(WorkAtRisk(Source.LOCAL, _with_lag(job, steps, Loss.PROCESS, pinged_step)))
         if settings.replication and _has_other_node(job):
-            off_node.append(WorkAtRisk(Source.LOCAL, replication_time.steps_at_risk(job, steps, facts.step_s)))
+            steps = replication_time.steps_at_risk(job, steps, facts.step_s)
+            off_node.append(WorkAtRisk(Source.LOCAL, _with_lag(job, steps, Loss.NODE, pinged_step)))
     if protection.standby_steps and not facts.standby_obstacles:
         on_node.append(WorkAtRisk(Source.STANDBY, protection.standby_steps))
     if facts.first_gap is None and protection.replicas is ReplicaReach.OTHER_NODE:
@@ -262,6 +267,18 @@ def _sources(job: JobState, facts: RoundRisk, protection: Protection) -> tuple[l
     elif facts.first_gap is None and protection.replicas is ReplicaReach.SAME_NODE:
         on_node.append(WorkAtRisk(Source.RESCUE, 0))
     return on_node, off_node
+
+
+def _with_lag(job: JobState, steps: int | None, loss: Loss, pinged_step: int) -> int | None:
+    """Raise `steps`, which follows from an interval, if the checkpoints that survive `loss` are older than that."""
+    step = safe_step(job, loss)
+    if steps is None or (step < 0 and job.may_load_unseen):
+        return steps
+    step = max(step, 0)
+    begins_at = job.round.resumed_step or 0
+    if loss is Loss.JOB and isinstance(job.settings.save_interval, int):
+        begins_at -= begins_at % job.settings.save_interval
+    return max(steps + max(begins_at - step, 0), pinged_step - step)
 
 
 def _interval(job: JobState, facts: RoundRisk, protection: Protection, tier: Tier) -> int | None:

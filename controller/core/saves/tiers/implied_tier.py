@@ -23,7 +23,7 @@ from ...state.job_state import JobState
 from ...state.script import IMPLIED, SCRIPT
 from ...state.transfers import RoomReview, TierObstacle
 from .. import orders, retention
-from . import final_choice, shard_replication, tight_tier
+from . import shard_replication, tight_tier
 
 _ON_A_DISK = "add --non-persistent-local-ckpt-dir with a directory on each node's own disk"
 
@@ -128,7 +128,7 @@ def _announce_room(job: JobState, *, after: int) -> None:
 
 def require_second_node(job: JobState) -> bool:
     """Turn the tier off for the rest of a round that has no node for copies, not even one with only hot spares."""
-    if len(job.round.ranks_on) == 1 and len(final_choice.remaining_nodes(job)) == 1:
+    if len(job.round.ranks_on) == 1 and len(job.daemons.remaining) == 1:
         _turn_off(job, TierObstacle("the job has only one node", "lower save_interval, or add a spare node"))
     return False
 

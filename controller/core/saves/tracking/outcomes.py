@@ -6,22 +6,30 @@ Rules:
    interrupted, that `on_busy=skip` has left out, or that a newer one has replaced, has not failed.
 3. The checkpoint of `last=True` is required. So is that of a stop, unless the trainer may save without a report.
 4. With a failure or without a required checkpoint, the job ends with NOT_STORED. That code replaces only 0.
+   Neither counts if any round or attempt has stored that step (`safety.py`).
 """
 
 from .....protocol.checkpoints import SaveEvent, SaveId, SaveReport, ShardFailure, Tier
 from .....protocol.exit_codes import ExitCode
 from .....protocol.log_events.checkpoints import DropInSavedEvent, SaveFailedEvent
 from .....protocol.messages.controller_agent import SlotPhase
+from ...state.durable_copy import CopyPhase
 from ...state.job_state import JobState
 from ...state.phase import JobPhase
 from ...state.roster import ALIVE, SlotRecord
 from ...state.storage import NO_SAVE, RoundAndStep, SaveOutcomes
-from ..resume import resumable
+from ..safety import Loss, safe_step
+from ..tiers import copy_choice
 
 
 def storing_tier(job: JobState) -> Tier:
     """Return the tier on which a checkpoint counts as stored."""
     return Tier.LOCAL if job.settings.save is None else Tier.DURABLE
+
+
+def newest_stored_step(job: JobState) -> int:
+    """Return the step that a later attempt resumes from, or -1. Without `save`, it must run on the same nodes."""
+    return safe_step(job, Loss.PROCESS if job.settings.save is None else Loss.JOB)
 
 
 def of(job: JobState, save: SaveId) -> SaveOutcomes:
@@ -160,16 +168,9 @@ def _is_beyond(record: SlotRecord, save: RoundAndStep) -> bool:
 def _require_stop(job: JobState, step: int) -> None:
     outcomes = current(job)
     round = job.round
-    resumed = 0
-    # `resumable.last_step` ignores the local tier, which stores the work of a job without `save`.
-    if round.resumes_from is not None and job.settings.save is None:
-        resume = round.resumes_from.resume
-        # A checkpoint that was restored from memory counts only once its write has finished.
-        if resume.writing is None or outcomes.stored >= (resume.save.round, resume.step):
-            resumed = resume.step
     may_have_its_own = job.settings.save is None and not round.to_return
     is_expected = (uses_checkpointer(job) and not may_have_its_own) or job.script.own_saves_round == round.index
-    if step > max(resumed, resumable.last_step(job)) and is_expected:
+    if step > 0 and is_expected:
         outcomes.required = max(outcomes.required, (round.index, step))
 
 
@@ -189,13 +190,19 @@ def _conclude(job: JobState) -> None:
         if round.rescue.step > 0:
             _require_stop(job, round.rescue.step)
         elif job.stop.step > 0:
-            _require_stop(job, job.stop.step)
+            is_reached = round.has_any_left() or reached >= job.stop.step  # a rank may have failed in that step
+            _require_stop(job, job.stop.step if is_reached else job.stop.step - 1)
         else:
             _require_stop(job, reached)
     begun_round, begun_step = outcomes.begun
     is_unfinished = outcomes.begun != outcomes.skipped and outcomes.begun > outcomes.stored
     if not round.to_return and begun_round == round.index and is_unfinished:
         note_failed(job, job.save_id(begun_step), "it was unfinished when the job ended")
+    # An earlier round or attempt may have stored the step, unless the trainer has declined its checkpoint.
+    stored_step = newest_stored_step(job)
+    _, wanted_step = max(outcomes.required, outcomes.failed)
+    if round.checkpoints.own_start is None and (round.resumed_step or 0) <= wanted_step <= stored_step:
+        note_stored(job, job.save_id(wanted_step))
 
 
 def unstored(job: JobState) -> str | None:
@@ -211,7 +218,12 @@ def unstored(job: JobState) -> str | None:
 
 
 def checked_end(job: JobState, reason: str) -> tuple[int, str]:
-    """Return the exit code and reason of a job that would end with code 0 for `reason`."""
+    """Return the exit code and reason of a job that would end with code 0 for `reason`.
+
+    The code stays 0 while a copy may yet store the work. The job checks again before it dismisses its agents.
+    """
+    if job.copy.is_active or (job.copy.phase is CopyPhase.IDLE and copy_choice.choose(job) is not None):
+        return ExitCode.COMPLETED, reason
     _conclude(job)
     if job.settings.require_stored and (why := unstored(job)):
         early_end = "" if job.completes_training else f" ({reason})"

@@ -367,6 +367,10 @@ class PerdureWriter:
     def _own_view(self, commit: _AwaitedCommit) -> _CommitState:
         saving = commit.saving
         root = self._root
+        if saving is None and commit.is_repeated:  # the job may have copied the first attempt from the local tier
+            with suppress(OSError):
+                if self._round.rank or (read_tracker(root) or 0) >= commit.step:
+                    return _CommitState.DONE
         if saving is None:
             return _CommitState.FAILED
         if not saving.done:  # the writer gives up after `save_timeout`

@@ -19,7 +19,7 @@ from ..harness_with_saves import BOTH, DURABLE, LOCAL, SavingHarness, leave
 
 def trained(**settings):
     """Return a job of two nodes that has committed step 10, and has step 18 on the local tier."""
-    job = SavingHarness((1, 1), replace(BOTH, min_world_size=2, replacement_timeout=0, **settings)).open()
+    job = SavingHarness((1, 1), replace(BOTH, **{"min_world_size": 2, "replacement_timeout": 0, **settings})).open()
     job.published(10)
     job.written(18, LOCAL)
     return job
@@ -117,17 +117,20 @@ def test_a_stop_whose_copy_fails_gives_the_agents_code_99():
 
 def test_a_failed_copy_keeps_the_code_and_names_the_nodes():
     job = fail(replicated())
-    answer(job, "n1", SaveEvent.FAILED, "ENOSPC")
+    for agent in ("n1", "n0", "n1"):  # each holder tries each shard
+        answer(job, agent, SaveEvent.FAILED, "ENOSPC")
     assert (copies(job, "n0"), job.pruned("n0", DURABLE)) == ([], [18])
     assert wording.ended(finish(job)) == Mentions("code 91", "step 18", "host0", "host1", "ENOSPC")
 
 
-@pytest.mark.parametrize("problem", ["damage", "loss"])
+@pytest.mark.parametrize("problem", ["damage", "loss", "mount"])
 def test_a_replica_takes_over_during_the_copy(problem):
     job = fail(replicated())
     if problem == "damage":
         job.bad(job.save(18), LOCAL, 1, "host1")
         answer(job, "n1", SaveEvent.FAILED, "corrupt")
+    elif problem == "mount":
+        answer(job, "n1", SaveEvent.FAILED, "EACCES")
     else:
         job.link_lost("n1")
         job.wait()

@@ -85,7 +85,7 @@ def test_a_rounds_own_checkpoints_are_nothing_else_to_try():
     newest = core.written(14, LOCAL)
     reject(core)
     assert (core.ending[0], len(core.logged("struck"))) == (17, 1)
-    assert core.state.final_copy.record.save == newest, "the work before a bad batch is kept"
+    assert core.state.copy.record.save == newest, "the work before a bad batch is kept"
 
 
 def test_the_last_try_goes_to_the_checkpoint_that_megatron_has_written():
@@ -103,7 +103,7 @@ def test_the_last_try_goes_to_the_checkpoint_that_megatron_has_written():
     reject(core)
     assert (core.phase, core.resumed) == (JobPhase.RUNNING, None)
     reject(core)
-    assert (core.ending[0], core.state.final_copy.record) == (17, None)
+    assert (core.ending[0], core.state.copy.record) == (17, None)
 
 
 def test_a_write_that_ends_after_its_quarantine_is_deleted_instead_of_committed():

@@ -5,7 +5,7 @@ from msgspec.structs import replace
 
 from perdure.controller.core.policies.retries.escalation import OUTAGE_S
 from perdure.controller.core.saves.after_fault.carried_writes import MAX_FAILED_REMOTE_RESTORES
-from perdure.controller.core.saves.resume import resumable
+from perdure.controller.core.saves.safety import Loss, safe_step
 from perdure.controller.core.state.events import AllocationEnds, Opened
 from perdure.controller.core.state.phase import JobPhase
 from perdure.protocol.checkpoints import SaveEvent, SaveId, ShardFailure, StagedShard
@@ -238,7 +238,7 @@ def test_a_quarantined_checkpoint_is_still_written_for_the_next_job():
     fail_alike(job)
     report(job, SaveEvent.WRITTEN)
     job.sleep(60)
-    assert (job.ending[0], resumable.last_step(job.state)) == (ExitCode.NO_PROGRESS, 150)
+    assert (job.ending[0], safe_step(job.state, Loss.JOB)) == (ExitCode.NO_PROGRESS, 150)
 
 
 def quarantined_and_written():
@@ -247,7 +247,7 @@ def quarantined_and_written():
     while source(job) == (150, "memory"):
         fail_alike(job)
     report(job, SaveEvent.WRITTEN)
-    assert (resumable.last_step(job.state), job.pruned("n0", DURABLE)) == (100, [])
+    assert (safe_step(job.state, Loss.JOB), job.pruned("n0", DURABLE)) == (100, [])
     return job
 
 

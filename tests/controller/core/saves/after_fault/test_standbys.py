@@ -3,7 +3,7 @@
 import pytest
 from msgspec.structs import replace
 
-from perdure.controller.core.saves.resume import resumable
+from perdure.controller.core.saves.safety import Loss, safe_step
 from perdure.controller.core.saves.tracking import outcomes
 from perdure.controller.core.state.commands import Log
 from perdure.controller.core.state.phase import JobPhase
@@ -308,7 +308,7 @@ def test_a_stop_during_the_restart_brings_the_carried_step_to_save():
     report_local(job, SaveEvent.WRITTEN)
     assert job.order("n0").phase is not Phase.END
     report(job, 110, SaveEvent.WRITTEN)
-    assert (job.order("n0").phase, resumable.last_step(job.state)) == (Phase.END, 110)
+    assert (job.order("n0").phase, safe_step(job.state, Loss.JOB)) == (Phase.END, 110)
 
 
 def test_a_round_still_restores_from_memory_after_the_carried_write_has_failed():

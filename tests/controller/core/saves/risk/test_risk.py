@@ -34,6 +34,11 @@ def losses(core):
     return found.process, found.node
 
 
+def test_the_status_states_no_less_than_the_distance_to_the_safe_step():
+    state = measured(SHARDED).job.state
+    assert [work_at_risk(state, None, step).node.steps for step in (499, 730)] == [500, 730]
+
+
 def test_replicas_on_other_nodes_cover_every_fault():
     core = measured(replicas=ReplicaReach.OTHER_NODE, obstacle="standby_interval = off")
     assert core.logged("at_risk") == ["a failed process, GPU or node loses no finished step"]

@@ -3,7 +3,7 @@
 import msgspec
 import pytest
 
-from perdure.controller.core.saves.resume import resumable
+from perdure.controller.core.saves.safety import Loss, safe_step
 from perdure.controller.core.saves.tracking import outcomes
 from perdure.protocol.checkpoints import SaveEvent, SaveReport
 
@@ -34,7 +34,7 @@ def test_lower_steps_are_deleted_and_displace_nothing(origin):
         assert not core.orders(agent).commit
         assert {order.save for order in core.orders(agent).prune} == {core.save(step) for step in (5, 10, 15)}
     assert [text.split()[1] for text in core.logged("save_failed")] == ["5", "10", "15"]
-    assert resumable.last_step(core.state) == 50
+    assert safe_step(core.state, Loss.JOB) == 50
     assert not outcomes.unstored(core.state), "trial steps are not the job's work"
     core.restart()
     assert core.resumed == resumed

@@ -67,13 +67,34 @@ def test_the_local_tier_counts_only_if_it_is_the_only_one(settings, code):
 
 
 def test_a_replica_or_a_writer_that_ends_with_its_rank_is_no_failure():
-    core = running()
+    core = running(save=None)
     core.fault("n0/0")
-    fail(core, 10, ShardFailure.WRITER_GONE)
+    fail(core, 10, ShardFailure.WRITER_GONE, tier=LOCAL)
     core.settle()
     save = core.written(20, LOCAL)
     core.report_saves("n1", core.save_report(save, SaveEvent.WRITTEN, LOCAL, 0, "host1"))
     assert code_after(core, 20) == 0
+
+
+@pytest.mark.parametrize(("stored", "is_declined", "code"), [(25, False, 0), (20, False, 99), (25, True, 99)])
+def test_a_last_step_that_an_earlier_round_has_stored_needs_no_second_checkpoint(stored, is_declined, code):
+    core = running()
+    core.published(stored)
+    core.restart()
+    if is_declined:
+        core.report_saves("n0", core.save_report(core.save(0), SaveEvent.STARTED, DURABLE))
+    fail(core, 25)
+    assert code_after(core, 25) == code
+
+
+def test_a_stop_does_not_require_a_step_that_no_rank_has_finished():
+    core = running()
+    core.published(30)
+    core.stop(0)
+    for slot in core.seats:
+        core.report(slot, step=30, passed=30)
+    core.fault("n0/0")
+    assert core.ending[0] == 0
 
 
 def test_the_setting_gives_0_back():
@@ -129,16 +150,13 @@ def test_a_stop_that_cuts_off_a_last_save_before_its_first_shard_is_no_success(i
 
 def test_a_step_is_written_again_when_all_ranks_wait_and_its_files_are_deleted():
     core = running()
-    core.written(20, LOCAL)
     fail(core, 20)
     for slot in core.seats:
         core.report(slot, awaits_repeat=20)
     assert core.order("n1").save_reply is None
     core.report_saves("n0", core.save_report(core.save(20), SaveEvent.PRUNED, DURABLE))
     assert core.order("n1").save_reply == (20, True)
-    assert core.pruned("n0", LOCAL) == []
     core.published(20)
-    assert core.pruned("n0", LOCAL) == [20]
     assert code_after(core, 20) == 0
 
 

@@ -1,0 +1,174 @@
+"""In every phase, the job copies a local checkpoint to `save` if that lacks a step that is due."""
+
+import pytest
+
+from perdure.controller.core.saves.risk import risk
+from perdure.controller.core.saves.safety import Loss, safe_step
+from perdure.controller.core.state.events import InventoryReceived, Tick
+from perdure.controller.core.state.phase import JobPhase
+from perdure.protocol.checkpoints import SaveEvent, ShardFailure
+from perdure.protocol.control.script_requests import CommandLimits
+from perdure.protocol.reports.risk import Gap, Protection, RiskReport
+
+from ....mentions import Mentions
+from ..harness_with_saves import DURABLE, LOCAL
+from .test_last_work import answer, copies, fail, finish, replicated, trained
+
+
+def only_local(job, step):
+    for rank, node in enumerate(job.nodes.values()):
+        job.report_saves(f"n{rank}", job.save_report(job.save(step), SaveEvent.WRITTEN, LOCAL, rank, node, alone=True))
+
+
+def delete(job):
+    for order in job.orders("n0").prune:
+        if order.tier is DURABLE:
+            job.report_saves("n0", job.save_report(order.save, SaveEvent.PRUNED, DURABLE))
+
+
+def missed(job, step=20, failure=ShardFailure.NO_SPACE):
+    """Let a checkpoint for both tiers fail in `save`."""
+    job.written(step, LOCAL)
+    for rank in (0, 1):
+        assert copies(job, "n0") == [], "a writer process is still at work"
+        report = job.save_report(job.save(step), SaveEvent.FAILED, DURABLE, rank, why="full", failure=failure)
+        job.report_saves(f"n{rank}", report)
+    delete(job)
+    return job
+
+
+def store(job):
+    answer(job, "n0")
+    answer(job, "n1")
+    (order,) = job.orders("n0").commit
+    job.report_saves("n0", job.save_report(order.save, SaveEvent.COMMITTED, DURABLE))
+    return order
+
+
+def test_the_safe_step_depends_on_the_loss():
+    job = replicated()
+    job.written(19, LOCAL)
+    assert [safe_step(job.state, loss) for loss in Loss] == [19, 18, 10]
+    job.state.saves.records[job.save(18)].local.quarantined = True
+    assert safe_step(job.state, Loss.NODE) == 10
+
+
+def test_a_failed_checkpoint_is_copied_while_the_job_trains():
+    job = missed(trained())
+    assert (copies(job, "n0"), copies(job, "n1")) == ([(20, 0)], [(20, 1)])
+    assert not job.order("n0").awaits_copy
+    assert not job.orders("n0").copy[0].follows_writers
+    assert not store(job).extra_kind, "it is the regular checkpoint of that step"
+    assert (safe_step(job.state, Loss.JOB), job.phase) == (20, JobPhase.RUNNING)
+    only_local(job, 25)
+    assert copies(job, "n0") == []
+
+
+def test_a_failed_copy_is_repeated_with_the_newest_checkpoint():
+    job = missed(trained())
+    answer(job, "n0", SaveEvent.FAILED, "EACCES")
+    delete(job)
+    only_local(job, 25)
+    assert copies(job, "n0") == []
+    job.do(Tick(), 10.0)
+    assert copies(job, "n0") == [(25, 0)]
+    assert store(job).extra_kind, "it displaces no regular checkpoint"
+    assert Mentions("step 20", "EACCES") in job.logged("catch_up")
+
+
+def test_a_copy_gives_way_to_a_newer_write_and_its_late_files_are_deleted():
+    job = missed(trained())
+    (late,) = job.orders("n1").copy
+    job.written(30, DURABLE, [0])
+    job.do(Tick(), 1.0)
+    assert (copies(job, "n1"), job.pruned("n0", DURABLE)) == ([], [20])
+    delete(job)
+    job.report_saves("n1", late.report(SaveEvent.WRITTEN))
+    assert job.pruned("n0", DURABLE) == [20]
+
+
+def test_a_job_that_waits_for_a_node_copies_the_checkpoint_that_its_loss_has_interrupted():
+    job = replicated(replacement_timeout=600)
+    job.written(18, DURABLE, [0])
+    job.silent("n1")
+    job.gate("n0/0")
+    assert (job.phase, copies(job, "n0")) == (JobPhase.PLANNING, [(18, 0), (18, 1)])
+
+
+def test_the_death_of_one_writer_keeps_the_shards_that_the_others_have_written():
+    job = trained()
+    save = job.written(20, LOCAL)
+    job.report_saves("n0", job.save_report(save, SaveEvent.FAILED, DURABLE, 0, failure=ShardFailure.WRITER_GONE))
+    job.written(20, DURABLE, [1])
+    assert job.pruned("n0", DURABLE) == []
+    assert store(job).save == save
+
+
+def test_a_copy_outlasts_a_restart():
+    job = missed(trained())
+    answer(job, "n0")
+    job.restart()
+    assert store(job).save == job.save(20, 0)
+
+
+@pytest.mark.parametrize(("interval", "stated"), [(20, 110), (500, 500)])
+def test_a_round_that_resumes_beyond_a_missing_checkpoint_states_that_and_copies_its_step(interval, stated):
+    job = trained(save_interval=interval)
+    only_local(job, 105)
+    job.restart()
+    job.do(RiskReport(1, 0, {Gap.NO_REPLICA: "sharded"}, None, Protection(), step_s=2.0))
+    assert risk.assess(job.state).node.steps == stated
+    assert copies(job, "n0") == ([(105, 0)] if interval == 20 else [])
+    if interval == 20:
+        store(job)
+        assert risk.assess(job.state).node.steps == 20
+
+
+def test_nothing_is_copied_for_a_skipped_checkpoint_or_a_framework_that_writes_save():
+    assert copies(missed(trained(), failure=ShardFailure.BUSY), "n0") == []
+    job = trained(trainer_save_dir="/save")
+    job.do(CommandLimits(round=0, saves_itself=True))
+    assert copies(missed(job), "n0") == []
+
+
+def test_a_local_checkpoint_of_the_last_step_is_copied_and_not_written_again():
+    job = trained()
+    only_local(job, 25)
+    for slot in job.seats:
+        job.report(slot, awaits_repeat=25)
+    assert job.order("n0").save_reply is None
+    assert not store(job).extra_kind
+    assert job.order("n0").save_reply == (25, False)
+
+
+def test_an_ending_job_turns_from_an_older_copy_to_its_newest_checkpoint():
+    job = missed(trained())
+    only_local(job, 25)
+    fail(job)
+    assert (copies(job, "n0"), job.pruned("n0", DURABLE)) == ([(25, 0)], [20])
+
+
+def test_a_checkpoint_that_completes_during_the_final_copy_follows_it():
+    job = fail(trained())
+    only_local(job, 19)
+    assert [store(job).save.step, store(job).save.step] == [18, 19]
+    assert finish(job).safe_step == 19
+
+
+@pytest.mark.parametrize("is_listed", [True, False])
+def test_the_final_copy_waits_for_the_inventory_of_a_returning_node(is_listed):
+    job = trained()
+    save = job.save(18)
+    job.state.saves.records[save].leave_node("host1")
+    agent = job.state.roster.agents["n1"]
+    agent.has_inventory = False
+    job.state.roster.without_inventory.add(agent)
+    job.stop()
+    job.fault("n0/0")
+    assert job.order("n0").awaits_copy
+    if is_listed:
+        job.do(InventoryReceived("n1", "tcp://n1", (job.save_report(save, SaveEvent.WRITTEN, LOCAL, 1, "host1"),)))
+        store(job)
+    else:
+        job.do(Tick(), 10.0)
+    assert finish(job).safe_step == (18 if is_listed else 10)
