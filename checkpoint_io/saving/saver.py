@@ -457,9 +457,6 @@ class Saver:
             level = "info" if is_expected else "warning"
             log(level, f"step {step} was already saved in this round; it is not saved again")
             return
-        if is_last and slowest is Tier.LOCAL:
-            log("info", f"step {step} was already saved to the local tier; the job copies it from there")
-            return
         outcome = "skipped" if slowest is None else "saved to the local tier only"
         text = f"step {step} is not saved again in this round, although its first checkpoint was {outcome}"
         level = "error" if is_last else "warning"

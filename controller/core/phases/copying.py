@@ -81,7 +81,9 @@ def _has_news(job: JobState) -> bool:
     """
     saves = job.saves
     known = outcomes.current(job)
-    pending = len(saves.commits), len(saves.durable_prunes), len(saves.carried), len(job.round.transfers.writes)
+    round = job.round
+    work = saves.commits, saves.durable_prunes, saves.carried, round.transfers.writes, round.checkpoints.repeating
+    pending = tuple(map(len, work))
     last = saves.last_local
     newest = None if last is None else (last.save, last.durable.cannot_complete(last.world_size))
     inputs = int(job.now), job.phase, job.roster.version, newest, known.begun, known.failed, known.required, pending
@@ -122,7 +124,7 @@ def _due_step(job: JobState) -> int:
 def _are_ranks_writing(job: JobState, step: int) -> bool:
     """Whether writer processes are writing to `save`, or have yet to report on a checkpoint from `step` on."""
     round = job.round
-    if any(tier is Tier.DURABLE for _, tier in job.saves.carried):
+    if round.checkpoints.repeating or any(tier is Tier.DURABLE for _, tier in job.saves.carried):
         return True
     for (_, tier), write in round.transfers.writes.items():
         if tier is Tier.DURABLE and any(not round.assignments[rank].agent.lost for rank in write.shards):

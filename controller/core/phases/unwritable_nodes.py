@@ -26,8 +26,7 @@ from ....protocol.reports.risk import ReplicaReach
 from ..agents import intake
 from ..policies.nodes import move_conditions, suspect_nodes
 from ..policies.placement.segments import count_usable
-from ..saves import orders
-from ..saves.resume import resumable
+from ..saves import orders, safety
 from ..saves.tracking import node_failures
 from ..state.job_state import JobState
 from ..state.phase import IN_THE_FUNCTION, Timer
@@ -230,7 +229,7 @@ def _steps_survive(job: JobState, nodes: list[str]) -> bool:
     if node_failures.has_working_local_tier(job):
         has_standbys = protection is not None and protection.standby_steps > 0 and not facts.standby_obstacles
         failed_step = max(job.unwritable.failures[node].latest.step for node in nodes)
-        return can_rescue or has_standbys or resumable.usable_step(job) >= failed_step
+        return can_rescue or has_standbys or safety.usable_step(job) >= failed_step
     # Two suspects may be each other's replicas.
     has_remote_replicas = protection is not None and protection.replicas is ReplicaReach.OTHER_NODE
     return can_rescue and has_remote_replicas and len(nodes) == 1

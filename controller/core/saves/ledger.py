@@ -48,6 +48,7 @@ from .tracking import (
     outcomes,
     progress,
     record_limits,
+    repeated_save,
     speeds,
 )
 from .trust import certification
@@ -679,6 +680,7 @@ def _committed(job: JobState, report: SaveReport, agent: AgentRecord, *, from_sc
 def _mark_committed(job: JobState, record: CheckpointRecord, report: SaveReport) -> None:
     record.durable.move_to(TierState.COMMITTED)
     outcomes.note_stored(job, record.save)
+    repeated_save.drop_first_attempt(job, record)
     record.durable.digests = {}  # 10 MB with 100,000 ranks, and the job may keep thousands of saves
     record.durable.nbytes = record.durable.nbytes or report.nbytes
     orders.end_commit(job, record.save)

@@ -326,7 +326,7 @@ class CheckpointRecord:
     @property
     def was_saved(self) -> bool:
         """Whether all ranks have written the checkpoint or its write is carried, even if it is unusable now."""
-        return self.spent or any(on.complete or on.is_carried for on in self.on.values())
+        return any(on.complete or on.is_carried for on in self.on.values()) or self.spent
 
     @property
     def spent(self) -> bool:

@@ -1,5 +1,6 @@
 """Real jobs whose checkpoints fail: a reload is called off, `last=True` writes again, and the exit code is honest."""
 
+import json
 from pathlib import Path
 
 import pytest
@@ -44,7 +45,7 @@ def train(round):
             trainings[-1].end_step(step, SimpleNamespace(state=collect))
         elif round.checkpointer.due(step):
             round.checkpointer.save(step, collect())
-        if round.index:
+        if round.index or (os.environ["LOOP"] == "stop" and round.should_stop(step)):
             break
         time.sleep(0.05)
 
@@ -72,6 +73,20 @@ def test_a_reload_is_called_off_until_its_code_compiles_and_its_checkpoint_is_st
         del steps[-2]
     assert [(each.more["step"], each.more["weight"]) for each in steps] == [(n + 1, n + 1) for n in range(len(steps))]
     assert steps[-1].round == 1
+
+
+@pytest.mark.parametrize("is_forced", [False, in_release(True)])
+def test_a_stop_is_called_off_until_its_checkpoint_is_stored_or_it_is_forced(launch, tmp_path, is_forced):
+    job = launch(KIT + RELOADED, nproc=2, save=tmp_path / "saves", env={"LOOP": "stop"})
+    job.wait_for(lambda: job.events("step")[2:], "the second step")
+    code, text = perdure(job, "stop", "--run-dir", job.run_dir)
+    assert (code, "rank 1 could not write" in text, "--force" in text) == (1, True, True), text
+    if not is_forced:
+        job.set_flag("repaired")
+    assert perdure(job, "stop", "--run-dir", job.run_dir, *["--force"] * is_forced)[0] == 0
+    assert job.wait_end() == 143
+    end = json.loads((job.run_dir / "verdict.json").read_text())
+    assert ("lost_steps" in end["remarks"], end["safe_step"] > 0) == (is_forced, not is_forced)
 
 
 SAVED_TWICE = """

@@ -14,7 +14,7 @@ Rules:
 
 from .....protocol.log_events.job import StopWaitsEvent
 from .....protocol.reports.rescue import answer_time_s
-from ...saves.resume import resumable
+from ...saves import safety
 from ...saves.trust import trust
 from ...state import wording
 from ...state.job_state import JobState
@@ -62,5 +62,5 @@ def needs_standby(job: JobState) -> bool:
     # The ranks may only be waiting for a write, which extends the deadline.
     if stopping.has_begun_last_save(job) or job.round.transfers.writes:
         return False
-    stored_step = resumable.usable_step(job, durable=job.settings.save is not None)
+    stored_step = safety.usable_step(job, durable=job.settings.save is not None)
     return stop.step < 0 or stored_step < stop.step - 1

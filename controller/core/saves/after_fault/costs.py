@@ -23,7 +23,7 @@ from .....protocol.checkpoints import Tier
 from ...state.job_state import JobState
 from ...state.roster import ALIVE, SlotStatus
 from ...state.transfers import ForgoneWork, WriteKey
-from ..resume import resumable
+from .. import safety
 from ..tracking import speeds
 from ..trust import trust
 from . import standbys, writes
@@ -63,7 +63,7 @@ class Tradeoff(NamedTuple):
 def of_rescue(job: JobState, step: int, tier: Tier) -> Tradeoff:
     """Weigh a rescue of `step`, during which all ranks idle, against the fastest other way back to that step."""
     cost_s = speeds.write_s(job, tier) or 0.0
-    usable_step = resumable.usable_step(job)
+    usable_step = safety.usable_step(job)
     if cost_s <= ALWAYS_PAYS_S or job.stop.holds or is_leaving_nodes(job) or _has_forgone(job, usable_step):
         return Tradeoff(cost_s, inf)
     worth_s = speeds.work_s(job, usable_step, step)
@@ -87,7 +87,7 @@ def durable_rescue_pays(job: JobState, step: int) -> bool:
 
 
 def _durable_worth_s(job: JobState, step: int) -> float:
-    return DURABLE_SHARE * speeds.work_s(job, resumable.durable_step(job, step), step)
+    return DURABLE_SHARE * speeds.work_s(job, max(safety.durable_step(job, step), 0), step)
 
 
 # ---- a write that has begun -----------------------------------------------------------------------------------
@@ -114,7 +114,7 @@ def _is_left_to_local_tier(job: JobState, key: WriteKey, candidates: Sequence[Wr
         return False
     if job.stop.holds or writes.allows_carrying(job, tier) or must_finish_writes(job, [tier]):
         return False
-    return (save, Tier.LOCAL) in candidates or resumable.usable_step(job) >= save.step
+    return (save, Tier.LOCAL) in candidates or safety.usable_step(job) >= save.step
 
 
 def _is_outdated_standby(job: JobState, key: WriteKey, candidates: Sequence[WriteKey]) -> bool:
@@ -138,14 +138,14 @@ def best_unfinished_write(job: JobState) -> tuple[WriteKey, Tradeoff] | None:
 
 def _of_unfinished_write(job: JobState, key: WriteKey) -> Tradeoff:
     save, tier = key
-    usable_step = resumable.usable_step(job)
+    usable_step = safety.usable_step(job)
     cost_s = speeds.rest_s(job, key) or 0.0
     worth_s = speeds.work_s(job, usable_step, save.step)
     if worth_s and _has_forgone(job, usable_step):
         worth_s = max(worth_s, cost_s)
-    if tier is Tier.DURABLE and resumable.usable_step(job, durable=True) < save.step:
+    if tier is Tier.DURABLE and safety.usable_step(job, durable=True) < save.step:
         worth_s = max(worth_s, _durable_worth_s(job, save.step))
-    if save in job.round.standbys.ranks and resumable.usable_step(job, durable=tier is Tier.DURABLE) < save.step:
+    if save in job.round.standbys.ranks and safety.usable_step(job, durable=tier is Tier.DURABLE) < save.step:
         worth_s = max(worth_s, ALWAYS_PAYS_S)
         if is_leaving_nodes(job):
             worth_s = inf
@@ -172,7 +172,7 @@ def of_carried_write(job: JobState, key: WriteKey, older: Sequence[WriteKey]) ->
 
 def note_forgone(job: JobState) -> None:
     """Record that the round gives up its unsaved steps, because keeping them costs too much."""
-    fallback_step = resumable.usable_step(job)
+    fallback_step = safety.usable_step(job)
     if not _has_forgone(job, fallback_step):
         job.speeds.forgone = ForgoneWork(job.completed, fallback_step, job.round.index)
 

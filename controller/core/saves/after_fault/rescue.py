@@ -22,8 +22,7 @@ from .....protocol.reports.rescue import RescueOffer, RescueOrder
 from ...state import wording
 from ...state.job_state import JobState
 from ...state.transfers import WriteKey
-from .. import retention
-from ..resume import resumable
+from .. import retention, safety
 from ..risk import risk
 from ..tracking import extras, lower_steps, node_failures, record_limits, speeds
 from ..trust import trust
@@ -98,7 +97,7 @@ def plan(job: JobState, step: int, *, may_wait: bool) -> RescuePlan | None:
         if node_failures.unwritable_ranks(job) and node_failures.has_working_local_tier(job):
             needs_durable = False
         is_periodic = is_overdue or (joins and not _strays_into_save(job, save, needs_durable=needs_durable))
-    if resumable.usable_step(job, durable=needs_durable) >= step or lower_steps.is_below_resume(job, step):
+    if safety.usable_step(job, durable=needs_durable) >= step or lower_steps.is_below_resume(job, step):
         return None
     finished = [tier for tier in Tier if _is_finished(job, (save, tier), offers)]
     if Tier.DURABLE in finished or (finished and not needs_durable):
@@ -276,7 +275,7 @@ def _is_durable_overdue(job: JobState, step: int) -> bool:
     """Whether a durable checkpoint was due or begun by `step`, and has not been completed."""
     if job.settings.save is None:
         return False
-    durable_step = resumable.durable_step(job, step)
+    durable_step = max(safety.durable_step(job, step), 0)
     interval = job.settings.save_interval
     if isinstance(interval, int):
         return step // interval > durable_step // interval

@@ -11,8 +11,7 @@ from .....protocol.reports.standby import StandbyCost
 from ...state.job_state import JobState
 from ...state.phase import IN_THE_FUNCTION
 from ...state.saves import CheckpointKind, CheckpointRecord
-from .. import retention
-from ..resume import resumable
+from .. import retention, safety
 from ..risk import standby_history
 from ..tiers import untracked
 from ..trust import trust
@@ -60,7 +59,7 @@ def _announce(job: JobState, save: SaveId) -> None:
 def _is_newest(job: JobState, save: SaveId) -> bool:
     if _has_framework_saved(job, save):
         return False
-    return save == max(_whole(job)) and save.step > resumable.usable_step(job)
+    return save == max(_whole(job)) and save.step > safety.usable_step(job)
 
 
 def _has_framework_saved(job: JobState, save: SaveId) -> bool:
@@ -96,7 +95,7 @@ def is_unwanted(job: JobState, save: SaveId, tier: Tier) -> bool:
     # Its commit would displace the quarantined one, which the job needs again if the same failure has recurred.
     if tier is Tier.DURABLE and _is_quarantined(job, save.step):
         return True
-    return resumable.usable_step(job, durable=tier is Tier.DURABLE) > save.step
+    return safety.usable_step(job, durable=tier is Tier.DURABLE) > save.step
 
 
 def _is_quarantined(job: JobState, step: int) -> bool:

@@ -35,8 +35,8 @@ from ...state.phase import JobPhase, Timer
 from ...state.resume_plan import ResumePlan
 from ...state.roster import SlotRecord
 from ...state.transfers import WriteKey
-from .. import choose, ledger, retention
-from ..resume import resumable, resume_wait
+from .. import choose, ledger, retention, safety
+from ..resume import resume_wait
 from ..tracking import progress, record_limits
 from ..trust import trust
 from . import carried_writes, costs, rescue, standbys, writes
@@ -86,7 +86,7 @@ def answer_offers(job: JobState, *, may_wait: bool = True) -> bool:
         job.arm(Timer.WRITE, SETTLE_S)
         return False
     except NoRescue as refusal:
-        is_lost = newest < 0 or (resumable.usable_step(job) < newest and not standbys.holds_step(job, newest))
+        is_lost = newest < 0 or (safety.usable_step(job) < newest and not standbys.holds_step(job, newest))
         if is_lost and not state.attempts:  # or else see `check_rescue`
             _log_no_rescue(job, newest, str(refusal), brief=_brief_refusal(job, newest, refusal))
             state.is_obstacle_nan = trust.is_objection_nan(job)
@@ -404,7 +404,7 @@ def carry_last_writes(job: JobState) -> bool:
         return False
     has_carried = False
     for save, tier in costs.of_unfinished_writes(job):
-        is_unsaved = save.step > resumable.usable_step(job, durable=tier is Tier.DURABLE)
+        is_unsaved = save.step > safety.usable_step(job, durable=tier is Tier.DURABLE)
         if is_unsaved and (save, tier) not in job.saves.carried:
             ledger.carry(job, save, tier, worth_s=inf)
             has_carried = True

@@ -97,7 +97,8 @@ def describe_unsaved(job: JobState) -> str | None:
     else:
         finished_step = max(finished_step, setback.finished_step)
     stored_step = outcomes.newest_stored_step(job)
-    if round.is_unmodified_script or (stored_step < 0 and (job.risk.latest.protection is None or job.may_load_unseen)):
+    may_save_unseen = job.risk.latest.protection is None or job.may_load_unseen
+    if round.is_unmodified_script or (stored_step < 0 and may_save_unseen and not outcomes.current(job).failure):
         return None  # the script may have checkpoints that perdure does not know of
     lost_steps = finished_step - max(stored_step, 0)
     if lost_steps <= 0:

@@ -2,7 +2,7 @@
 
 That is the newest one that is trusted and has all its shards on the job's remaining nodes, if `save` has nothing as
 new. A checkpoint is not trusted if it is quarantined or rolled back, if it may hold wrong results, or if the loss had
-diverged by its step and the trainer has not declared it the last one.
+diverged by its step.
 """
 
 from ...state.job_state import JobState
@@ -64,7 +64,7 @@ def _is_trusted(job: JobState, record: CheckpointRecord) -> bool:
     round = job.round
     if record.save in job.copy.suspects or record.durable.quarantined:
         return False
-    if divergence.may_have_ruined(job, record) and not record.is_last:
+    if divergence.may_have_ruined(job, record):
         return False
     # The job may end before the failed round has judged these two kinds.
     if record.save in round.standbys.ranks and trust.objection_to_standbys(job) is not None:

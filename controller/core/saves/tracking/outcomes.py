@@ -198,10 +198,10 @@ def _conclude(job: JobState) -> None:
     is_unfinished = outcomes.begun != outcomes.skipped and outcomes.begun > outcomes.stored
     if not round.to_return and begun_round == round.index and is_unfinished:
         note_failed(job, job.save_id(begun_step), "it was unfinished when the job ended")
-    # An earlier round or attempt may have stored the step, unless the trainer has declined its checkpoint.
+    # An earlier round or attempt may have stored the step. A lower one than the round's first belongs to other work.
     stored_step = newest_stored_step(job)
     _, wanted_step = max(outcomes.required, outcomes.failed)
-    if round.checkpoints.own_start is None and (round.resumed_step or 0) <= wanted_step <= stored_step:
+    if (round.resumed_step or 0) <= wanted_step <= stored_step:
         note_stored(job, job.save_id(wanted_step))
 
 

@@ -131,14 +131,12 @@ def test_nothing_is_copied_for_a_skipped_checkpoint_or_a_framework_that_writes_s
     assert copies(missed(job), "n0") == []
 
 
-def test_a_local_checkpoint_of_the_last_step_is_copied_and_not_written_again():
-    job = trained()
-    only_local(job, 25)
+def test_a_copy_gives_way_to_ranks_that_save_its_step_again():
+    job = missed(trained())
     for slot in job.seats:
-        job.report(slot, awaits_repeat=25)
-    assert job.order("n0").save_reply is None
-    assert not store(job).extra_kind
-    assert job.order("n0").save_reply == (25, False)
+        job.report(slot, awaits_repeat=20)
+    delete(job)
+    assert (copies(job, "n0"), job.order("n0").save_reply) == ([], (20, True))
 
 
 def test_an_ending_job_turns_from_an_older_copy_to_its_newest_checkpoint():

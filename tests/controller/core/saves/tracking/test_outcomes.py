@@ -150,13 +150,16 @@ def test_a_stop_that_cuts_off_a_last_save_before_its_first_shard_is_no_success(i
 
 def test_a_step_is_written_again_when_all_ranks_wait_and_its_files_are_deleted():
     core = running()
+    core.written(20, LOCAL)
     fail(core, 20)
     for slot in core.seats:
         core.report(slot, awaits_repeat=20)
     assert core.order("n1").save_reply is None
     core.report_saves("n0", core.save_report(core.save(20), SaveEvent.PRUNED, DURABLE))
     assert core.order("n1").save_reply == (20, True)
+    assert core.pruned("n0", LOCAL) == []
     core.published(20)
+    assert core.pruned("n0", LOCAL) == [20]
     assert code_after(core, 20) == 0
 
 
