@@ -23,6 +23,7 @@ SCRIPTS = [
     "validation.py",
     "compilation.py",
     "mistakes.py",
+    "kept_code.py",
 ]
 
 

@@ -24,6 +24,7 @@ from ...protocol.messages.log_line import LogLine
 from ...protocol.names import LISTEN_ADDRESS, NO_ROUND, RESERVE, STORE_SECRET, Slot
 from ...protocol.reports.observation import OBSERVED
 from ...protocol.reports.position import Position
+from ...protocol.run_files.editions import EDITION
 from ...protocol.run_files.keys import store_secret
 from ...protocol.settings import OFF, Settings
 from ...protocol.transport.wire import listen_address
@@ -90,8 +91,6 @@ class RankSupervisor:
         """The signal with which unmodified scripts are asked to stop: the last one that this agent received."""
         self._spawning: dict[Slot, trio.CancelScope] = {}
         """Cancels the start of a process, for each slot in which one is being started."""
-        self._have_edition: set[Slot] = set()
-        """The slots in `_spawning` whose process has its environment already."""
         self._ports: dict[Slot, HeldPort] = {}
         """The ports that are reserved for slots without a process."""
         self._cpus: dict[int, list[int]] = {}
@@ -134,8 +133,6 @@ class RankSupervisor:
         self.environment.add(self.kept_code.variables)
         self.forks.start_over(self.environment.base)
         # The controller replaces all processes that it knows of, but it may not have heard of the newest ones.
-        for slot in self._have_edition:
-            self._spawning[slot].cancel()
         for slot, process in self.processes.items():
             local = self._machine.slots[slot]
             if local.phase is SlotPhase.STARTING and local.generation == process.generation and not local.killing:
@@ -192,7 +189,6 @@ class RankSupervisor:
             record = spawn_failed(text)
         finally:
             del self._spawning[action.slot]
-            self._have_edition.discard(action.slot)
         if process is None:
             self._context.do(self._machine.exited(action.slot, action.generation, record, -1, time.monotonic()))
             return
@@ -220,7 +216,6 @@ class RankSupervisor:
         log.assign(round, rank)
         await log.create_directory()
         of_edition = await self.kept_code.prepare_process()
-        self._have_edition.add(action.slot)
         environ = {
             **self.environment.base,
             **of_edition,
@@ -232,7 +227,7 @@ class RankSupervisor:
         fork_server = None
         if action.spare:
             fork_server = self.forks.server_for(action.slot)
-        return await spawn(
+        process = await spawn(
             context.options.command_of(index),
             action.slot,
             action.generation,
@@ -243,6 +238,9 @@ class RankSupervisor:
             settings=job.settings,
             world_size=job.directive.world_size,
         )
+        if environ.get(EDITION) != self.environment.base.get(EDITION):  # a reload has overtaken the start
+            process.kill_at_once()
+        return process
 
     def _round_variables(self, action: Spawn) -> Environ:
         """Return torchrun's variables for a new process: those of its round, or else the controller's preview."""

@@ -91,8 +91,8 @@ class Keeper:
                 file = self._with_source(file)
         except OSError:  # the agent has exited
             return None
-        if file.script_directory is not None:
-            self._relinked[os.path.dirname(os.path.realpath(path))] = file.script_directory
+        if file.script_directory is not None and file.script_directory != real_directory(path):
+            self._relinked[real_directory(path)] = file.script_directory
         return file
 
     def use_present(self, path: str) -> None:
@@ -121,7 +121,7 @@ class Keeper:
         _, modified_ns, changed_ns = status
         # A time in the future comes from another clock.
         is_new = self._began_ns < modified_ns <= time.time_ns()
-        is_script = path == os.path.abspath(sys.argv[0])
+        is_script = path in map(os.path.abspath, sys.argv[:1])
         if status == NO_STATUS or (is_new and path not in self.kept.existing and not is_script):
             return None
         if changed_ns <= self._began_ns and not self._reads_sources and not is_script:
@@ -134,7 +134,7 @@ class Keeper:
         age_s = (time.time_ns() - changed_ns) / _NS
         if self._has_peers and changed_ns > self._began_ns and 0 <= age_s < SPREAD_S:
             time.sleep(SPREAD_S - age_s)  # another node may have imported the earlier version just before the edit
-        directory = None if path in self._found else os.path.dirname(os.path.realpath(path))
+        directory = None if path in self._found else real_directory(path)
         was_rewritten = not is_script and _is_just_written(modified_ns)
         return self.kept.keep(KeptFile(path, digest_of(source), source, status, directory, was_rewritten))
 
@@ -150,7 +150,7 @@ class Keeper:
         source = read_present(file.path)
         if source is None or digest_of(source) != file.digest:
             self._refuse(file.path)
-        directory = None if file.path in self._found else os.path.dirname(os.path.realpath(file.path))
+        directory = None if file.path in self._found else real_directory(file.path)
         complete = KeptFile(file.path, file.digest, source, status, directory)
         self.kept.keep(complete)
         return complete
@@ -183,17 +183,21 @@ class Keeper:
 
     def find(self, name: str, search: "Sequence[str]", present: "ModuleSpec | None") -> "ModuleSpec | None":
         """Find a module as if no kept file had been moved, deleted or hidden. present: what Python finds now"""
-        spec = present
-        if name.partition(".")[0] not in NEVER_KEPT:
+        if name.partition(".")[0] in NEVER_KEPT:
+            return present
+        try:
             spec = self._find_kept(name, search, present) or present
-        if spec is not None and spec.origin is not None:
-            self._found.add(os.path.abspath(spec.origin))
+            if spec is not None and spec.origin is not None:
+                self._found.add(os.path.abspath(spec.origin))
+        except OSError:  # the working directory has been deleted
+            return present
         return spec
 
     def with_first_links(self, search: "Sequence[str]") -> "list[str] | None":
         """Return `search` with the script's first directory, or None if no link to the script has changed."""
-        entries = [self._relinked.get(entry, entry) for entry in search if type(entry) is str]
-        return None if entries == list(search) else entries
+        if not self._relinked:
+            return None
+        return [self._relinked.get(entry, entry) for entry in search if type(entry) is str]
 
     def _find_kept(self, name: str, search: "Sequence[str]", present: "ModuleSpec | None") -> "ModuleSpec | None":
         tail = name.rpartition(".")[2]
@@ -228,6 +232,11 @@ class Keeper:
         spec = bootstrap.ModuleSpec(name, None)
         spec.submodule_search_locations = portions
         return spec
+
+
+def real_directory(script: str) -> str:
+    """Return the directory that Python puts on `sys.path` for a script."""
+    return os.path.dirname(os.path.realpath(script))
 
 
 def _is_just_written(modified_ns: int) -> bool:

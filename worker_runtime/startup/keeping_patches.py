@@ -9,7 +9,7 @@ import io
 import os
 import sys
 
-from .keeping import Keeper, has_stale_bytecode, keeper_of_environment
+from .keeping import Keeper, has_stale_bytecode, keeper_of_environment, real_directory
 from .kept_files import BEGIN_KEEPING, KeptFile, status_of
 
 TYPE_CHECKING = False
@@ -165,7 +165,11 @@ def _take_script(keeper: Keeper) -> None:
 
     The interpreter reads a script in C. But it leaves a path that has an importer, such as an archive, to `runpy`.
     """
-    path = os.path.join(os.getcwd(), sys.argv[0])
+    path = sys.argv[0]
+    if not path.endswith(".py"):
+        return
+    if not os.path.isabs(path):
+        path = os.path.join(os.getcwd(), path)
     file = keeper.take(path)
     if file is None or file.source is None or file.is_unchanged():
         return
@@ -178,7 +182,7 @@ def _take_script(keeper: Keeper) -> None:
         del sys.path_importer_cache[path]
         sys.path.remove(path)
         if not sys.flags.safe_path:
-            sys.path.insert(0, file.script_directory or os.path.dirname(os.path.realpath(path)))
+            sys.path.insert(0, file.script_directory or real_directory(path))
         names = vars(sys.modules["__main__"])
         names.update(__file__=path, __cached__=None, __loader__=external.SourceFileLoader("__main__", path))
         exec(compile(source, path, "exec", dont_inherit=True), names)

@@ -103,7 +103,7 @@ def past_after(path: Path, code: int | None) -> AttemptCarryover:
         run.write_exit_status(code, "it failed")
     assert attempt_number(run, restarted(1).get) == 2
     try:
-        return past_of(run, logbook)
+        return msgspec.structs.replace(past_of(run, logbook), edition=None)  # see test_editions.py
     finally:
         logbook.close()
 

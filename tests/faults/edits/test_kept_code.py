@@ -5,11 +5,16 @@ import signal
 import stat
 import subprocess
 import sys
+from contextlib import closing
 
 import pytest
 
+from perdure.protocol.run_files.editions import Edition
+from perdure.worker_runtime.agent.kept_code.parts import read_parts
+from perdure.worker_runtime.agent.processes.held_port import HeldPort
+
 from ...mentions import Mentions
-from ..harness import SCRIPT
+from ..harness import SCRIPT, command_line
 from ..operator_commands import ask
 
 pytestmark = pytest.mark.fault
@@ -20,13 +25,12 @@ import losses
 
 @perdure.resilient
 def train(round):
-    step = round.resume.step if round.resume else 0
-    losses.check()
+    step = 0
     emit("entered", round, weight=losses.WEIGHT)
     while not has_flag("release"):
         step += 1
         round.ping(step)
-        if has_flag("late") and round.rank == 1:
+        if has_flag(f"late-{round.rank}"):
             import late
             emit("late", round, weight=late.WEIGHT)
         time.sleep(0.05)
@@ -90,8 +94,15 @@ def weights(job, round):
     return [event.more["weight"] for _, event in sorted(job.wait_round(round).items())]
 
 
+def parts_in(run_dir):
+    return [part for path in run_dir.glob("editions/*") for part in read_parts(Edition(0, path), ())]
+
+
 def wait_until_stored(job, run_dir=None):
-    return job.wait_for(lambda: list((run_dir or job.run_dir).glob("editions/*/code-*")), "the kept code")
+    def is_stored():
+        return any(file.path.endswith("losses.py") for part in parts_in(run_dir or job.run_dir) for file in part.files)
+
+    job.wait_for(is_stored, "losses.py in the run directory")
 
 
 def lines(job):
@@ -110,7 +121,7 @@ def test_a_new_process_has_the_code_of_the_survivors_after_a_checkout(launch, co
     code.git("checkout", "-")
     job = launch(RESILIENT, nproc=2, env=code.env, cold=True, preload="off")
     before = job.wait_round(0)
-    job.set_flag("late")
+    job.set_flag("late-1")
     job.wait_event("late")
     code.git("checkout", "other")
     (job.folder / "train.py").unlink()
@@ -213,3 +224,76 @@ def test_a_run_directory_that_takes_no_files_ends_only_the_job_whose_new_node_ha
     assert job.wait_end() == 97
     assert job.reason() == Mentions("losses.py", "n2")
     assert not job.events("entered", round=2)
+
+
+def test_a_late_import_on_one_node_counts_for_the_others(launch, code):
+    code.set_weight(1, "late")
+    late = str(code.path / "late.py")
+    job = launch(RESILIENT, nproc=1, nodes=("n0", "n1"), env=code.env)
+    job.wait_round(0)
+    job.wait_for(lambda: any(late in part.existing for part in parts_in(job.run_dir)), "the list of existing files")
+    job.set_flag("late-1")
+    job.wait_event("late", rank=1)
+    code.set_weight(22, "late")
+    job.set_flag("late-0")
+    assert job.wait_event("late", rank=0).more["weight"] == 1
+    assert job.finish() == 0
+
+
+@pytest.mark.parametrize("is_edited", [False, True])
+def test_without_a_shared_run_directory_a_new_node_compares_digests(launch, code, is_edited):
+    def launcher(order):
+        place = ["--nnodes=2", f"--node-rank={order}", f"--rdzv-endpoint=127.0.0.1:{port.number}", "--plain-text"]
+        return [*place, f"--run-dir=private-{run_dirs.pop(0)}", *command_line({"replacement_timeout": 120})]
+
+    run_dirs = [0, 0, 1, 2]  # the harness first asks for the options of node 0 alone
+    with closing(HeldPort()) as port:
+        job = launch(RESILIENT, nodes=("n0", "n1"), launcher=launcher, env=code.env)
+        job.run_dir = job.folder / "private-0"
+        job.wait_round(0)
+        wait_until_stored(job)
+        wait_until_stored(job, run_dir=job.folder / "private-1")
+        if is_edited:
+            code.set_weight(22)
+        replace_second_node(job)
+        if is_edited:
+            assert job.wait_end() == 97
+            assert job.reason() == Mentions("losses.py", "n2")
+            return
+        second = job.wait_round(1)
+        code.set_weight(22)
+        job.kill(second[1])
+        assert weights(job, 2) == [1, 1]
+        assert job.finish() == 0
+
+
+COMPILED = """
+import torch
+sys.path.append(os.environ["CODE"])
+import layers
+
+class Rows(torch.utils.data.Dataset):
+    def __len__(self):
+        return 1
+    def __getitem__(self, index):
+        import losses
+        return losses.WEIGHT
+
+scripted = torch.jit.script(layers.scale)(torch.ones(1)).item()
+compiled = torch.compile(layers.scale, backend="eager", fullgraph=True)(torch.ones(1)).item()
+(loaded,) = torch.utils.data.DataLoader(Rows(), num_workers=1, multiprocessing_context="fork")
+emit("entered", weight=[scripted, compiled, loaded.item()])
+wait_flag("release")
+"""
+
+
+def test_torchscript_the_compiler_and_a_loaders_worker_see_the_kept_code(launch, code):
+    layers = code.path / "layers.py"
+    layers.write_text("def scale(x):\n    return x * 1")
+    job = launch(COMPILED, head=SCRIPT, nproc=1, env=code.env)
+    first = job.wait_round(0)[0]
+    layers.write_text("def scale(x):\n    return x * 22")
+    code.set_weight(22)
+    job.kill(first)
+    assert weights(job, 1) == [[1, 1, 1]]
+    assert job.finish() == 0

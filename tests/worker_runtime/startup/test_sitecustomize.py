@@ -71,3 +71,12 @@ def test_imports_can_be_replayed_while_the_first_path_is_kept(monkeypatch, path,
         patch.setattr(sys, "path", path.split())
         watch.find_spec("numpy", None)
     assert (None if watch.is_over else watch.paths) == ahead
+
+
+def test_a_package_that_is_installed_as_symbolic_links_is_a_library(tmp_path, monkeypatch):
+    packages = tmp_path / "view" / "site-packages"
+    (packages / "linked").mkdir(parents=True)
+    (tmp_path / "stored.py").touch()
+    (packages / "linked" / "__init__.py").symlink_to(tmp_path / "stored.py")
+    monkeypatch.syspath_prepend(packages)
+    assert ImportWatch().is_from_library(PathFinder.find_spec("linked"))

@@ -118,10 +118,11 @@ class NodeCopy:
                 await trio.sleep(POLL_S)
                 self.kept.refresh()
                 self._report_refusals()
-                if self._is_time_to_store():
-                    await self.store()
+                if self.kept.size != self._seen_size:
                     directories = {os.path.dirname(path) for path in self.kept.files}
                     nursery.start_soon(self._list_existing, sorted(directories))
+                if self._is_time_to_store():
+                    await self.store()
 
     # ---- from the job to this node ----------------------------------------------------------------------------
 
@@ -196,9 +197,9 @@ class NodeCopy:
         self._gathers_until = math.inf
         self.kept.refresh()
         await self._keep_imported()
-        if self._unstored() and trio.current_time() >= self._retry_at:
+        if self._has_unstored() and trio.current_time() >= self._retry_at:
             await self._write()
-        if self._unstored():
+        if self._has_unstored():
             self._store_at = self._retry_at
         new = [file for file in self.kept.files.values() if file.path not in self._reported]
         self._reported.update(file.path for file in new)
@@ -219,13 +220,18 @@ class NodeCopy:
     def _unstored(self) -> list[KeptFile]:
         return [file for file in self.kept.files.values() if file.source is not None and file.path not in self._stored]
 
+    def _has_unstored(self) -> bool:
+        return bool(self._unstored()) or not self.kept.existing <= self._stored_existing
+
     async def _write(self) -> None:
         await self._read()
-        files = self._unstored()
-        if not files:
+        if not self._has_unstored():
             return
+        files = self._unstored()
         part = Part(max(self._parts, default=0) + 1, files, sorted(self.kept.existing - self._stored_existing))
         try:
+            if self._context.options.address:  # this node has a run directory of its own, if any
+                await in_time(lambda: self._context.options.run_dir.mkdir(0o755, parents=True, exist_ok=True))
             is_written = await in_time(write_part, self.edition, part)
         except OSError as error:
             self._retry_at = trio.current_time() + RETRY_S

@@ -48,10 +48,11 @@ def _run_shadowed_sitecustomize():
         sys.modules.setdefault("sitecustomize", ours)
 
 
-def _execute(name=""):
-    path = os.path.join(os.path.dirname(_HERE), name)
-    with open(path, "rb") as file:
-        exec(compile(file.read(), path, "exec"), {"__name__": "perdure.startup", "__file__": path})
+def _keep_and_observe():
+    for name in ("begin_keeping.py", "observing.py"):
+        path = os.path.join(os.path.dirname(_HERE), name)
+        with open(path, "rb") as file:
+            exec(compile(file.read(), path, "exec"), {"__name__": "perdure.startup", "__file__": path})
 
 
 if __name__ == "sitecustomize":
@@ -60,5 +61,4 @@ if __name__ == "sitecustomize":
         _attach_framework()
     _run_shadowed_sitecustomize()
     if sys.hexversion >= 0x030B0000:
-        _execute("begin_keeping.py")
-        _execute("observing.py")
+        _keep_and_observe()
