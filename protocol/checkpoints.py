@@ -557,19 +557,35 @@ class Sweep(msgspec.Struct, frozen=True, array_like=True):
 
 
 class WriteTest(msgspec.Struct, frozen=True, array_like=True):
-    """Write a small file to `directory`, and answer with a `WriteTestResult` of the same `number`."""
+    """Write a small file to `directory`, and answer with a `WriteTestResult` of the same `number`.
+
+    marker: the name of a file to create there unless it exists, which shows the nodes that share the directory.
+    """
 
     number: int
     directory: str
+    marker: str | None = None
 
 
 class WriteTestResult(msgspec.Struct, frozen=True, tag="write_test_result"):
-    """An agent's answer to a `WriteTest`. error: why it has failed, or None. is_full: for lack of space."""
+    """An agent's answer to a `WriteTest`. error: why it has failed, or None. is_full: for lack of space.
+
+    marked_by: the node that has created the marker which this node finds; None if that is unknown.
+    has_checkpoint: with a marker, whether this node sees a checkpoint in the directory.
+    """
 
     number: int
     node: str
     error: str | None = None
     is_full: bool = False
+    marked_by: str | None = None
+    has_checkpoint: bool = False
+
+
+class CheckpointSighting(msgspec.Struct, frozen=True, tag="checkpoint_sighting"):
+    """Whether an agent sees a checkpoint in one of `DaemonOrders.awaited_directories`."""
+
+    is_found: bool
 
 
 class DaemonOrders(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -585,6 +601,7 @@ class DaemonOrders(msgspec.Struct, frozen=True, omit_defaults=True):
     prefetch: The running round's checkpoint, if it has a `Resume.prefetch`. The agent adds this.
     is_all_stored: The job ends, and `save` has its newest state, so the agent removes the private local directory.
     write_test: The agent makes this test itself, because the job may have no daemon.
+    awaited_directories: The agent looks for a checkpoint in them. Meanwhile the daemon creates and scans nothing.
     """
 
     commit: tuple[CommitOrder, ...] = msgspec.field(default=(), name="publish")
@@ -601,6 +618,7 @@ class DaemonOrders(msgspec.Struct, frozen=True, omit_defaults=True):
     prefetch: Resume | None = None
     is_all_stored: bool = False
     write_test: WriteTest | None = None
+    awaited_directories: tuple[str, ...] = ()
 
 
 NO_ORDERS = DaemonOrders()

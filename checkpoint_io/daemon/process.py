@@ -164,6 +164,8 @@ class CheckpointDaemon:
 
     def _scan_if_due(self, message: Order) -> None:
         """Start a scan for a new session, or for a new search of a step on the durable tier."""
+        if message.orders.awaited_directories:
+            return
         search = message.orders.search if self._begin.durable else None
         if message.session == self._session and search in (None, self._search):
             return

@@ -20,7 +20,7 @@ from msgspec.structs import replace
 from ...controller.core.state.job_state import JobState
 from ...controller.core.state.retries import AttemptCarryover
 from ...controller.exporter.task import check_webhook
-from ...controller.journal.counts import past_of
+from ...controller.journal.counts import committed_home, past_of
 from ...controller.journal.format import JournalDamaged, JournalError
 from ...controller.journal.identity import job_identity
 from ...controller.journal.journal import OtherJob
@@ -140,7 +140,7 @@ def main(args: argparse.Namespace) -> int:
         with _report_if_frozen(path):
             directory = RunDirectory.open(path, outage_s=outage_s)
         if not directory.is_unfinished:
-            _check_new_attempt(args, chosen, path)
+            _check_new_attempt(args, chosen, directory)
         lease = _get_lease(args, directory, job, chosen.settings, replaced_in, is_running=is_running)
         if isinstance(lease, int):
             return lease
@@ -176,9 +176,12 @@ def _controller_to_join(args: argparse.Namespace, error: BaseException) -> Lease
     return error.holder if is_running and error.holder.who.endswith(f" of job {args.job}") else None
 
 
-def _check_new_attempt(args: argparse.Namespace, chosen: configuration.Configuration, run_dir: Path) -> None:
+def _check_new_attempt(args: argparse.Namespace, chosen: configuration.Configuration, directory: RunDirectory) -> None:
     # Agents test the checkpoint directories themselves, because the controller's host may not mount them.
-    own = (LOCAL,) if SAVE in read_changed(run_dir) else (SAVE, LOCAL)  # the job may have left a full disk
+    own = (SAVE, LOCAL)
+    # The job may have left a full disk. And the test would create a `save` for which a requeued job must wait.
+    if SAVE in read_changed(directory.path) or committed_home(directory) == chosen.settings.save:
+        own = (LOCAL,)
     configuration.try_directories(chosen, ("ft_state_dir", *(own if args.agents == 1 else ())))
     check_webhook(chosen.settings, os.environ)
 
@@ -201,7 +204,7 @@ def _archive_killed_attempt(
 
     if reason := archive_if_killed(directory, launch, listening):
         print_note("controller", f"{reason}; beginning a new attempt")
-        _check_new_attempt(args, chosen, directory.path)
+        _check_new_attempt(args, chosen, directory)
 
 
 def _follow_agents(args: argparse.Namespace, run_dir: Path) -> Path:

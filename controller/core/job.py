@@ -14,7 +14,7 @@ from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from ...protocol.checkpoints import NoRoomForTier, WriteTestResult
+from ...protocol.checkpoints import CheckpointSighting, NoRoomForTier, WriteTestResult
 from ...protocol.control.chaos import StepFaultReport
 from ...protocol.divergence import LossReport
 from ...protocol.messages.controller_agent import InjectionFailed, SectionTimes
@@ -66,6 +66,7 @@ from .policies.requests import chaos, directory_move, script_requests
 from .policies.results import replica_mismatch, resume_checks, skips, stored_cases
 from .policies.retries import (
     first_vote,
+    missing_save,
     optional_parts,
     overwrite_guard,
     stage_warm_up,
@@ -172,6 +173,7 @@ HANDLERS: dict[type[Event], Callable[..., None]] = {
     HealthUpdate: preventive_moves.on_update,
     move_conditions.InexactResumes: move_conditions.on_inexact_resumes,
     WriteTestResult: unwritable_nodes.on_result,
+    CheckpointSighting: missing_save.on_sighting,
     NodesDrained: early_findings.on_drained,
     NodesDown: silent_nodes.on_down,
     Tick: links.tick,

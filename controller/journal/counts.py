@@ -107,6 +107,16 @@ def continued_edition(run_dir: Path) -> Edition | None:
     return None
 
 
+def committed_home(directory: RunDirectory) -> str | None:
+    """Return the directory to which the latest attempt has committed a step, whether or not it is archived yet."""
+    for attempt in filter(None, (directory.path, directory.last_attempt())):
+        counts = attempt / directory.counts.name
+        with suppress(OSError, JournalError, ValueError, msgspec.MsgspecError):
+            committed = decode_versioned(read_limited(counts), StoredCounts, counts).past.committed
+            return None if committed is None else committed.home
+    return None
+
+
 def _may_count_stop(stored: StoredCounts) -> bool:
     """Whether the release that wrote the counts may have taken a stop for the completion of a function."""
     return not stored.knows_stops and stored.past.function > 0

@@ -121,6 +121,8 @@ class FrameworkCheckpoint(msgspec.Struct, frozen=True, tag="framework_checkpoint
     """The training could not continue exactly from this checkpoint, so it replaces none that is whole."""
     is_last: bool = False
     """With `lacks_state`: no step is left to train, so the checkpoint stores the job's work all the same."""
+    directories: tuple[str, ...] = ()
+    """Where the framework looks for its checkpoints, if perdure can list all of them."""
 
 
 class FrameworkSave(msgspec.Struct, frozen=True, tag="framework_save"):
@@ -130,6 +132,7 @@ class FrameworkSave(msgspec.Struct, frozen=True, tag="framework_save"):
     error: Why it has failed. The training continues.
     rank: The lowest rank that has met the error, or -1 if that is unknown.
     is_full: The error is a lack of space.
+    lacks_file: The error is a missing file or directory.
     """
 
     step: int
@@ -139,6 +142,7 @@ class FrameworkSave(msgspec.Struct, frozen=True, tag="framework_save"):
     error: str | None = None
     rank: int = -1
     is_full: bool = False
+    lacks_file: bool = False
 
 
 class PlannedSteps(msgspec.Struct, frozen=True, tag="planned_steps"):

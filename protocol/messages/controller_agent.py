@@ -17,6 +17,7 @@ from msgspec.structs import replace
 from ..arguments import Arguments
 from ..checkpoints import (
     NO_ORDERS,
+    CheckpointSighting,
     ControllerTerm,
     DaemonOrders,
     JobIdentity,
@@ -657,6 +658,7 @@ Notice = (
     | NodeHealth
     | HealthUpdate
     | WriteTestResult
+    | CheckpointSighting
     | Observation
     | ProbeRequest
     | ProbeReport

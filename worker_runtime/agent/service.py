@@ -54,10 +54,11 @@ from ...protocol.reports.probes import ProbeReport, ProbeRequest
 from ...protocol.run_files.keys import keys_from_environment
 from ...protocol.settings import Settings
 from .chaos import inject
+from .checkpoint_watch import CheckpointWatch
 from .context import AgentContext
 from .controller_host import ControllerHost
 from .controller_link import ControllerLink, Handlers
-from .daemon_link import DaemonLink, daemon_begin_message
+from .daemon_link import DURABLE_SCANNERS, DaemonLink, daemon_begin_message
 from .directory_probes import job_directories, start_probe
 from .given_address import GivenAddress
 from .health.checks import NodeChecks
@@ -163,6 +164,7 @@ class Agent:
             self._link.deliver,
             lambda level, text: self._context.log(LogLine.of(DaemonEvent(text, level=level))),
         )
+        self._checkpoint_watch = CheckpointWatch(self._link.deliver)
         self._write_tester = WriteTester(self._context.options.node, self._link.deliver)
         self._awaits_copy = trio.Event()
         self._leaving = trio.Event()
@@ -300,6 +302,8 @@ class Agent:
                 case OrderDaemon():
                     self._daemon.order(action.orders)
                     self._write_tester.order(action.orders.write_test, context.nursery)
+                    if context.options.order < DURABLE_SCANNERS:  # the job resumes from what these nodes see
+                        self._checkpoint_watch.order(action.orders.awaited_directories, context.nursery)
                 case LogLine():
                     context.log(action)
                 case StartFailover():

@@ -1,5 +1,6 @@
 """The functions with which a training script sends requests to its job's controller."""
 
+import errno
 import os
 import select
 from collections.abc import Container, Iterable, Mapping
@@ -169,6 +170,13 @@ def report_checkpoint(step: int, *, seconds: float | None = None, nbytes: int = 
     _send_if_supervised(FrameworkCheckpoint(index(step), _round(), index(nbytes), duration))
 
 
+def report_checkpoint_in(directories: list[str], step: int, *, seconds: float | None = None, nbytes: int = 0) -> None:
+    """Like `report_checkpoint`, for a framework that resumes from `directories`, which a requeue must then find."""
+    has_url = any("://" in directory for directory in directories)  # perdure may not support it
+    paths = () if has_url else tuple(map(os.path.abspath, directories))
+    _send_if_supervised(FrameworkCheckpoint(step, _round(), nbytes, seconds, directories=paths))
+
+
 def report_added_checkpoint(step: int, path: str, *, seconds: float, nbytes: int) -> None:
     """Like `report_checkpoint`, for one that the framework has written at perdure's request and that stays on disk."""
     _send_if_supervised(FrameworkCheckpoint(step, _round(), nbytes, seconds, free_space(path)))
@@ -193,7 +201,11 @@ def report_failed_save(step: int, directory: str, why: str, *, rank: int, error_
     """Report that the framework could not store `step` because of an error on `rank`, and that training continues."""
     why = shortened(clean(why), USER_TEXT_LIMIT)
     directory = shortened(directory, USER_TEXT_LIMIT)
-    _send_if_supervised(FrameworkSave(step, _round(), directory, error=why, rank=rank, is_full=error_number in FULL))
+    is_full = error_number in FULL
+    lacks_file = error_number == errno.ENOENT
+    _send_if_supervised(
+        FrameworkSave(step, _round(), directory, error=why, rank=rank, is_full=is_full, lacks_file=lacks_file)
+    )
 
 
 def report_last_step(step: int) -> None:

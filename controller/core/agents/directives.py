@@ -24,6 +24,7 @@ from ....protocol.exit_codes import ExitCode
 from ....protocol.messages.controller_agent import Directive, Kill, Phase, SlotPhase
 from ....protocol.names import NO_ROUND
 from ....protocol.training import TrainingRecord
+from ..policies.retries import missing_save
 from ..saves.orders import first_rank, first_writable
 from ..saves.ownership import launches
 from ..saves.resume import restores
@@ -232,6 +233,7 @@ def _shared_daemon_orders(job: JobState) -> DaemonOrders:
         confirmed=job.saves.last_local is not None,
         training=_training_record(job),
         search=job.operator.search,
+        awaited_directories=missing_save.awaited_directories(job),
         moved_from=job.saves.moves.left,
         is_all_stored=bool(job.copy.is_all_stored),
     )

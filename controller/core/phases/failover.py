@@ -55,6 +55,7 @@ def on_opened(job: JobState, event: Opened) -> None:
         job.speeds.unfinished_stop_s = job.speeds.next_unfinished_stop_s = past.unfinished_stop_s
         job.diagnoses.inherit(past.cases)
         job.training.skips = past.skips
+        job.training.committed = past.committed
         job.editions.current = past.edition
         chaos.simulate(job, was_injected=past.simulated)
         job.learning.known = event.limits  # only the first controller loads these

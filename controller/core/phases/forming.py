@@ -13,7 +13,7 @@ from ..agents import sizing
 from ..agents.intake import exit_status
 from ..agents.links import log_newcomers
 from ..policies.processes import preview
-from ..policies.retries import unstored_attempts
+from ..policies.retries import missing_save, unstored_attempts
 from ..saves import orders
 from ..saves.ownership import directories, training
 from ..saves.resume.resume_wait import INVENTORY_TIMEOUT_S, give_up_inventories
@@ -131,11 +131,15 @@ def _end_without_function(job: JobState, slots: list[SlotRecord]) -> bool:
 
 def _durable_tier_unknown(job: JobState) -> bool:
     """Whether the job has a durable checkpoint tier whose contents no agent has reported yet."""
+    if missing_save.awaited(job) is not None:
+        return True
     return home_of(job.settings) is not None and (not job.roster.durable_scanned or training.is_home_unknown(job))
 
 
 def _end_without_scan(job: JobState) -> bool:
     """End the job, because starting from scratch next to checkpoints that could not be listed would be worse."""
+    if committed := missing_save.awaited(job):
+        return missing_save.end_job(job, committed)
     settings = job.settings
     text = f"no agent could scan {home_of(settings)} within {settings.forming_timeout:g} s (forming_timeout)"
     why = "the job would ignore any checkpoints there"
@@ -173,6 +177,7 @@ def _begin(job: JobState) -> bool:
         if not may_train:
             return job.end(ExitCode.NO_PROGRESS, text)
         job.log(AllocationEvent(text, level="warning"))
+    missing_save.note_formed(job)
     training.identify(job)
     if job.phase is not JobPhase.FORMING:  # the training belongs to another job
         return True

@@ -17,6 +17,8 @@ The response:
    that cannot be written, whereas a rescue or a standby checkpoint can use the local tier or a replica.
 7. A suspect gets ranks only if no other node is left, and the requeue avoids it. It is cleared if the error follows its
    ranks, and no node is then suspected until the next commit.
+
+After a failed commit, all nodes make the test, and `unshared_save.py` compares their results.
 """
 
 from ....protocol.checkpoints import WriteTest, WriteTestResult
@@ -30,6 +32,7 @@ from ..saves import orders, safety
 from ..saves.tracking import node_failures
 from ..state.job_state import JobState
 from ..state.phase import IN_THE_FUNCTION, Timer
+from . import unshared_save
 
 PATIENCE_S = 600.0
 """How long saves must have failed before a move may lose the steps since the last checkpoint."""
@@ -39,27 +42,35 @@ REVIEW_S = 5.0
 """While ranks stay on a suspect, the conditions are checked at this interval. A hot spare may become ready."""
 WITNESSES = 2
 """How many nodes with ranks and without a failure take part in a test."""
+MARKER = ".perdure-marker-"
 
 
 def is_needed(job: JobState) -> bool:
     """Whether `review` may have anything to do."""
-    return bool(job.unwritable.failures) or job.unwritable.test is not None or Timer.WRITE_TEST in job.timers
+    state = job.unwritable
+    return bool(state.failures or state.uncommitted_in) or state.test is not None or Timer.WRITE_TEST in job.timers
 
 
 def review(job: JobState) -> bool:
     """Begin or conclude a test, and move the ranks of the suspects. Runs in every phase of the job."""
     state = job.unwritable
-    if job.phase not in IN_THE_FUNCTION or job.round.faults.reports or not state.failures:
+    if job.phase not in IN_THE_FUNCTION or job.round.faults.reports or not (state.failures or state.uncommitted_in):
         _end_test(job)
         return False
     if state.test is not None:
         if None in state.results.values() and not job.has_waited(Timer.WRITE_TEST, ANSWER_S):
             return False
+        test = state.test
+        results = list(state.results.values())
         _judge_results(job)
         _end_test(job)
+        if test.marker is not None:
+            state.uncommitted_in = None
+            if unshared_save.judge(job, test.directory, results):
+                return True
         if _move_or_stay(job):
             return True
-    if state.is_test_due:
+    if state.is_test_due or state.uncommitted_in:
         _begin_test(job)
     elif not _suspects_with_ranks(job):
         job.disarm(Timer.WRITE_TEST)
@@ -73,6 +84,9 @@ def review(job: JobState) -> bool:
 def holds_completion(job: JobState) -> bool:
     """Whether a round whose ranks have all returned stays open, because a hot spare may yet store its result."""
     state = job.unwritable
+    if state.test is not None and state.test.marker is not None and not job.stop.holds:
+        job.disarm(Timer.COMPLETION)
+        return True
     if state.test is None and state.failures and state.last_tested_round != job.round.index:
         state.last_tested_round = job.round.index
         if _why_stay(job, _failing_nodes(job)) is None:
@@ -112,6 +126,10 @@ def _begin_test(job: JobState) -> None:
     state.test = WriteTest(state.test_count, state.directory)
     witnesses = [node for node in job.round.ranks_on if node not in state.failures][:WITNESSES]
     spares = [record.node for record in job.expected_reserves]
+    if state.uncommitted_in is not None:
+        marker = f"{MARKER}{job.attempt_id:x}-{state.test_count}"
+        state.test = WriteTest(state.test_count, state.uncommitted_in, marker)
+        witnesses = list(job.round.ranks_on)
     state.results = dict.fromkeys((*_failing_nodes(job), *witnesses, *spares))
     _touch_tested(job)
     job.arm(Timer.WRITE_TEST, ANSWER_S)

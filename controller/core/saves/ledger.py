@@ -791,6 +791,7 @@ def _commit_failed(job: JobState, report: SaveReport, agent: AgentRecord, *, fro
 
 def _abandon_commit(job: JobState, save: SaveId, agent: AgentRecord, failure: str) -> None:
     outcomes.note_failed(job, save, failure)
+    node_failures.note_failed_commit(job, save, job.settings.save)
     text = f"{failure}; giving up: the shards are kept, but the job will not resume from them"
     job.log(CommitFailedEvent(text, level="error", host=agent.host, step=save.step))
     record = job.saves.records.get(save)

@@ -50,7 +50,7 @@ from .script import ScriptState
 from .silent_nodes import SilentNodes
 from .storage import SaveOutcomes, TentativeRestart
 from .suspect_nodes import FailedImport
-from .training import TrainingState
+from .training import CommittedStep, TrainingState
 from .transfers import Speeds, TierObstacle
 from .unwritable_nodes import UnwritableNodes
 
@@ -562,11 +562,34 @@ class JobState(msgspec.Struct):
             simulated=self.chaos.has_simulated,
             cases=cases,
             edition=self.editions.for_next_attempt,
+            committed=self._committed,
             unstored_stops=unstored_stops,
             stop_s=self.speeds.next_stop_s,
             is_measured=self.speeds.is_measured,
             unfinished_stop_s=self.speeds.next_unfinished_stop_s,
         )
+
+    @property
+    def save_directory(self) -> str | None:
+        """The directory of the durable checkpoints, whichever writer saves them."""
+        return self.settings.save or self.settings.trainer_save_dir
+
+    @property
+    def _committed(self) -> CommittedStep | None:
+        known = self.training.committed
+        home = self.training.first_directory
+        edition = self.editions.for_next_attempt
+        if home is None or edition is None:
+            return known
+        candidates: list[CommittedStep] = []
+        # The records show which of perdure's checkpoints are left. It never deletes the framework's last one.
+        if known is not None and known.is_frameworks:
+            candidates.append(replace(known, edition=edition.id))
+        steps = [record.step for record in self.saves.records.values() if record.durable_is_good]
+        if steps and self.settings.save is not None:
+            others = () if self.settings.save == home else (self.settings.save,)
+            candidates.append(CommittedStep(max(steps), edition.id, home, others))
+        return max(candidates, key=lambda committed: committed.step, default=None)
 
     @property
     def is_last_round(self) -> bool:

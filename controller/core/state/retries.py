@@ -22,6 +22,7 @@ from .budget import LONG_ROUND_S
 from .diagnoses import Cases
 from .editions import Edition
 from .suspect_nodes import Exclusion
+from .training import CommittedStep
 
 ERRORS_KEPT = 16
 """For how many distinct errors the first occurrence is remembered."""
@@ -66,6 +67,7 @@ class AttemptCarryover(msgspec.Struct, frozen=True, omit_defaults=True):
     benched: the nodes that get ranks last, because the training has continued when they sat out (`sit_outs.py`).
     deadlock: the latest proven deadlock, unless the training has passed its step.
     edition: the files that the job has taken, unless the next attempt takes the present ones.
+    committed: the newest step in `save`.
     """
 
     retries: int = 0
@@ -90,6 +92,7 @@ class AttemptCarryover(msgspec.Struct, frozen=True, omit_defaults=True):
     is_measured: bool = False
     unfinished_stop_s: float = 0.0
     edition: Edition | None = None
+    committed: CommittedStep | None = None
 
     @property
     def of_stops(self) -> "AttemptCarryover":
@@ -100,6 +103,7 @@ class AttemptCarryover(msgspec.Struct, frozen=True, omit_defaults=True):
             unfinished_stop_s=self.unfinished_stop_s,
             unstored_stops=self.unstored_stops,
             edition=self.edition,
+            committed=self.committed,
         )
 
     @property

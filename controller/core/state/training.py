@@ -13,6 +13,21 @@ from .roster import AgentRecord
 from .saves import CheckpointRecord
 
 
+class CommittedStep(msgspec.Struct, frozen=True, omit_defaults=True):
+    """The newest step that a job has committed; see `policies/retries/missing_save.py`.
+
+    home: `JobState.save_directory` in the job's first function.
+    others: Further directories from which the job may resume.
+    is_frameworks: The framework has written it.
+    """
+
+    step: int
+    edition: int
+    home: str
+    others: tuple[str, ...] = ()
+    is_frameworks: bool = False
+
+
 class Losses(msgspec.Struct):
     """What the ranks have reported about losses that are not finite; see `saves/trust/divergence.py`."""
 
@@ -59,6 +74,12 @@ class TrainingState(msgspec.Struct):
     """The nodes with local checkpoints of a training that the home no longer holds, perhaps for lack of a mount."""
     disowned_on: set[str] = set()
     """The nodes with local checkpoints of the record's `disowned` attempts."""
+    committed: CommittedStep | None = None
+    """That of the previous attempt, until the framework reports a checkpoint of its own."""
+    first_directory: str | None = None
+    """`JobState.save_directory` when the job has formed."""
+    has_seen_checkpoint: bool = False
+    has_logged_missing: bool = False
     leftovers: dict[str, tuple[Leftover, ...]] = {}
     """What each node has reported, until the job has formed."""
     losses: Losses = msgspec.field(default_factory=Losses)

@@ -22,6 +22,8 @@ class UnwritableNodes(msgspec.Struct):
     directory: str = ""
     """Where the latest save has failed."""
     failures: dict[str, FailedSaves] = {}
+    uncommitted_in: str | None = None
+    """Where a commit has given up, until a test has shown which nodes share that directory."""
     is_test_due: bool = False
     test_count: int = 0
     test: WriteTest | None = None

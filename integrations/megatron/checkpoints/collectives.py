@@ -54,9 +54,22 @@ def on_any_rank(condition: bool) -> bool:
     return lowest(int(not condition)) == 0
 
 
+def ranks_with(condition: bool) -> list[int]:
+    """Return the ranks on which `condition` is true. This is a collective call."""
+    flags = torch.zeros(distributed.get_world_size(), dtype=torch.int32)
+    flags[distributed.get_rank()] = condition
+    flags = flags.to(_device())
+    distributed.all_reduce(flags)
+    return [rank for rank, flag in enumerate(flags.cpu().numpy()) if flag]
+
+
+def _device() -> str:
+    is_on_gpu = torch.cuda.is_available() and distributed.get_backend() != "gloo"
+    return "cuda" if is_on_gpu else "cpu"
+
+
 def lowest(number: int) -> int:
     """Return the minimum of all ranks' numbers."""
-    is_on_gpu = torch.cuda.is_available() and distributed.get_backend() != "gloo"
-    tensor = torch.tensor(number, device="cuda" if is_on_gpu else "cpu")
+    tensor = torch.tensor(number, device=_device())
     distributed.all_reduce(tensor, op=distributed.ReduceOp.MIN)
     return int(tensor)

@@ -122,7 +122,7 @@ class Megatron:
             replace.setitem(sys.modules, queues.__name__, queues)
             replace.setattr(worker_watch, "first_death", lambda: self.death)
             replace.setattr(worker_watch, "kill_workers", self._kill_workers)
-            replace.setattr(guarded_saves, "report_checkpoint", lambda step, **sizes: self.commits.append(step))
+            replace.setattr(guarded_saves, "report_checkpoint_in", lambda _, step, **sizes: self.commits.append(step))
             replace.setattr(
                 guarded_saves, "report_failed_save", lambda step, _, why, **__: self.failures.append((step, why))
             )

@@ -10,7 +10,7 @@ from torch.distributed.checkpoint.filesystem import FileSystem
 
 from perdure.checkpoint_io.format.names import TRACKER, committed_name
 from perdure.integrations.megatron.checkpoints.directory import steps_in
-from perdure.integrations.megatron.checkpoints.megatron_writer import save_files
+from perdure.integrations.megatron.checkpoints.megatron_writer import guarded_saves, save_files
 from perdure.integrations.megatron.checkpoints.origin import Origin, ResumeCandidate
 
 from ...mentions import Mentions
@@ -269,3 +269,17 @@ def test_a_rollback_or_a_new_experiment_lowers_the_tracker_file(tmp_path, seed, 
         second.saves.note_load(None)
         has_ended = train_round(second, chance, set(), has_faults=True)
     assert second.tracked == step + 6
+
+
+@both_kinds
+def test_a_save_is_not_committed_if_rank_0_cannot_see_a_shard(tmp_path, monkeypatch, async_save):
+    monkeypatch.setattr(save_files, "VISIBLE_S", 0)
+    with Megatron(tmp_path, step=4, async_save=async_save).connected() as megatron:
+        megatron.save()
+        megatron.poll(blocking=True)
+        monkeypatch.setattr(guarded_saves, "ranks_with", lambda _: [0, 1])
+        megatron.step = 8
+        megatron.save()
+        megatron.poll(blocking=True)
+    assert megatron.failures == [(8, Mentions("rank 1", "missing"))]
+    assert (megatron.tracked, megatron.stored) == (4, [4])

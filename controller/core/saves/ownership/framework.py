@@ -13,6 +13,7 @@ from .....protocol.control.script_requests import (
 from .....protocol.host.text import size
 from .....protocol.log_events.checkpoints import CheckpointEvent, FrameworkCheckpointEvent
 from ...state.job_state import JobState
+from ...state.training import CommittedStep
 from ..tiers import disk_space, untracked
 from ..tracking import lead_time, outcomes, progress
 from . import framework_failures, launches
@@ -72,6 +73,8 @@ def on_checkpoint(job: JobState, event: FrameworkCheckpoint) -> None:
             lead_time.note_stored(job, event.seconds)
         if event.round == job.round.index:
             script.framework_size = job.round.size
+    if event.directories and (home := job.training.first_directory):
+        job.training.committed = CommittedStep(event.step, job.editions.id, home, event.directories, is_frameworks=True)
     if (script.framework_function, script.framework_step) == (function, event.step):
         return
     script.framework_function, script.framework_step = function, event.step

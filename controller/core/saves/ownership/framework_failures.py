@@ -40,6 +40,8 @@ def _on_failure(job: JobState, event: FrameworkSave, error: str) -> None:
         newest = f"the newest committed checkpoint is of step {step}"
     job.log(SaveFailedEvent(f"{save}: {why}; {newest}", level="warning", step=event.step, tier=Tier.DURABLE.value))
     node_failures.note_failed(job, save, event.rank, event.directory, is_full=event.is_full)
+    if event.lacks_file:
+        node_failures.note_failed_commit(job, save, event.directory)
 
 
 def note_committed(job: JobState, save: SaveId) -> None:

@@ -42,6 +42,12 @@ def note_failed(job: JobState, save: SaveId, rank: int, directory: str, *, is_fu
     state.directory = directory
 
 
+def note_failed_commit(job: JobState, save: SaveId, directory: str | None) -> None:
+    """Record that a commit has given up, perhaps because the nodes do not share `directory`."""
+    if directory is not None and job.is_of_round(save) and len(job.round.ranks_on) > 1:
+        job.unwritable.uncommitted_in = directory
+
+
 def note_committed(job: JobState, save: SaveId) -> None:
     """Record a commit, which shows that the round's nodes can write unless a later save has failed."""
     state = job.unwritable
@@ -51,6 +57,7 @@ def note_committed(job: JobState, save: SaveId) -> None:
         return
     for node in [node for node in state.suspects if node in job.round.ranks_on]:
         clear(job, node, f"step {save.step} is committed")
+    state.uncommitted_in = None
     state.failures.clear()
     state.moved.clear()
     state.failed_at_end.clear()

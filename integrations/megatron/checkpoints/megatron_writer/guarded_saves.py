@@ -14,24 +14,37 @@ save fails if the storage refuses it (`write_errors.py`). It is then deleted and
 leaves behind, `worker_watch.py` with a worker that dies, and `stall_watch.py` with a save that makes no progress.
 """
 
+import os
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 from time import monotonic
 from typing import Any
 
-from .....checkpoint_io.format.names import committed_name
+from .....checkpoint_io.format.names import committed_name, data_name
 from .....protocol.divergence import Spared
 from .....protocol.host.paths import is_same_directory
 from .....protocol.patching.patches import Patches, argument
 from .....worker_runtime import Round
 from .....worker_runtime.resume_check.check import current_check
 from .....worker_runtime.resume_check.records import native_id
-from .....worker_runtime.training.job_requests import report_checkpoint, report_failed_save, report_partial_checkpoint
+from .....worker_runtime.training.job_requests import (
+    report_checkpoint_in,
+    report_failed_save,
+    report_partial_checkpoint,
+)
 from ...protocols import CheckpointOptions, SaveQueue
 from ...settings import set_options, warn_once
-from ..collectives import distributed, from_rank_zero
-from ..directory import beyond_most_recent, checkpoint_in, non_persistent_root, size_of, tracked_step, whole_root
+from ..collectives import distributed, from_rank_zero, ranks_with
+from ..directory import (
+    beyond_most_recent,
+    checkpoint_in,
+    non_persistent_root,
+    save_roots,
+    size_of,
+    tracked_step,
+    whole_root,
+)
 from ..divergence import store_divergence
 from ..framework import Framework
 from ..origin import Origin, ResumeCandidate, absolute_location, is_evaluation, omitted_state
@@ -305,6 +318,8 @@ class MegatronSaves:
 
     def _finish(self, save: DurableSave, failure: WriteFailure | None) -> None:
         """Commit a save that Megatron has written, unless there is a `failure`. All ranks call this."""
+        if failure is None and save.is_for_resume and save.root is not None:
+            failure = self._find_missing_shard(save, save.root / committed_name(save.step))
         if failure is not None:
             self._fail(save, failure)
             return
@@ -329,6 +344,11 @@ class MegatronSaves:
             report()
         save.fire()
 
+    def _find_missing_shard(self, save: DurableSave, checkpoint: Path) -> WriteFailure | None:
+        """Fail a save if rank 0 cannot see a shard, which Megatron does not check. This is a collective call."""
+        ranks = ranks_with(os.path.exists(checkpoint / data_name(self._round.rank, 0)))
+        return save.guard.attempt(partial(self._files.require_shards, checkpoint, ranks))
+
     def _commit(self, save: DurableSave, spared: Spared) -> None:
         if self._round.rank != 0:
             return
@@ -347,7 +367,8 @@ class MegatronSaves:
             is_last = save.step == self._framework.last_step
             report_partial_checkpoint(save.step, seconds=seconds, nbytes=nbytes, is_last=is_last)
         else:
-            report_checkpoint(save.step, seconds=seconds + self._partial_save_s, nbytes=nbytes)
+            directories = [save.directory, *save_roots(self._framework.config.checkpoint)]
+            report_checkpoint_in(directories, save.step, seconds=seconds + self._partial_save_s, nbytes=nbytes)
 
     def _is_in_whole_root(self, save: DurableSave) -> bool:
         return save.directory == absolute_location(whole_root(self._framework.config.checkpoint))

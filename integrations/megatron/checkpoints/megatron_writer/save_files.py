@@ -4,6 +4,7 @@
 """
 
 import errno
+import os
 import shutil
 import threading
 from collections.abc import Callable
@@ -11,11 +12,11 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from itertools import filterfalse
 from pathlib import Path
-from time import monotonic
+from time import monotonic, sleep
 
 from .....checkpoint_io.format.extra_files import TRAIN_STATE_TRACKER
 from .....checkpoint_io.format.marks import KEEP
-from .....checkpoint_io.format.names import TRACKER, committed_name
+from .....checkpoint_io.format.names import TRACKER, committed_name, data_name
 from .....checkpoint_io.storage.commits.tracker import read_tracker
 from .....protocol.divergence import Spared
 from .....worker_runtime import Round
@@ -46,6 +47,8 @@ from .write_errors import WriteGuard
 
 DISPENSABLE = ".perdure-dispensable"
 """Marks a checkpoint in `whole_root` that the end of the training deletes."""
+VISIBLE_S = 5.0
+"""How long a commit waits for the file of another node to become visible."""
 
 
 @dataclass(eq=False)
@@ -165,6 +168,22 @@ class SaveFiles:
         else:
             _remove_trackers(root)
         self.follow_tracker()
+
+    def require_shards(self, checkpoint: Path, ranks: list[int]) -> None:
+        """Check that this node sees the shards of `ranks`, each of which sees its own."""
+        if self._round.rank != 0:
+            return
+        missing = {data_name(rank, 0): rank for rank in ranks}
+        deadline = monotonic() + VISIBLE_S
+        while missing:
+            for name in os.listdir(checkpoint):
+                missing.pop(name, None)
+            # A listing may be cached for longer than the lookup of a name.
+            missing = {name: rank for name, rank in missing.items() if not (checkpoint / name).exists()}
+            if missing and monotonic() >= deadline:
+                raise OSError(errno.ENOENT, f"the shard of rank {min(missing.values())} is missing")
+            if missing:
+                sleep(VISIBLE_S / 10)
 
     def commit(self, save: DurableSave, root: Path, record: SaveRecord, keep: int, spared: Spared) -> None:
         """Make a checkpoint the one that Megatron loads, as far as `record` allows, and then delete older ones.

@@ -26,11 +26,11 @@ from .....protocol.host.slurm import runs_in_turn
 from .....protocol.optional.switches import STANDBYS
 from .....protocol.patching.patches import Patches
 from .....worker_runtime import Round
-from .....worker_runtime.training.job_requests import report_checkpoint
+from .....worker_runtime.training.job_requests import report_checkpoint_in
 from .....worker_runtime.training.runtime_notes import Experiment, is_device_failure, is_peer_error
 from ...settings import warn_once
 from ..collectives import CannotResume, first_of_any_rank, from_rank_zero, gathered, refuse_resume
-from ..directory import LOAD_FAILED, tracked_step
+from ..directory import LOAD_FAILED, save_roots, tracked_step
 from ..fp8_pickles import accepting_delayed_scaling
 from ..framework import Framework
 from ..origin import FULL_LOAD, ORIGIN, Origin, ResumeCandidate, is_evaluation
@@ -171,7 +171,7 @@ class CheckpointLoad:
             self._log_choice(self.chosen)
             self._has_twin_in_save = search.has_twin_in_save(self.chosen)
             if search.durable_step >= 0:
-                report_checkpoint(search.durable_step)
+                report_checkpoint_in(save_roots(checkpoint), search.durable_step)
 
     def _prefers(self, shared: ResumeCandidate) -> bool:
         """On rank 0, whether the round resumes from the checkpoint of another call of `pretrain()`."""

@@ -1,0 +1,73 @@
+"""Keeps a requeued job from starting over when its checkpoints are out of sight, as after the loss of a mount.
+
+Rules:
+1. Each attempt passes its newest committed step on (`JobState.past`). That binds only a requeue, which has the same
+   edition, and only if that saves to the same directory.
+2. Such a job begins no round until an agent has seen a checkpoint there, of any step. Until then the checkpoint daemons
+   leave the directory alone, because one that they had created would be in the way of the real one.
+3. As in an outage, the job waits for `forming_timeout`, and then asks for another requeue, whose nodes may have the
+   mount. The launch after its final end is no requeue, and may start over.
+"""
+
+from .....protocol.checkpoints import CheckpointSighting
+from .....protocol.exit_codes import ExitCode
+from .....protocol.faults import ExpiredTimeout
+from .....protocol.log_events.checkpoints import TrainingEvent
+from ...saves.ownership import training
+from ...state.job_state import JobState
+from ...state.training import CommittedStep
+
+
+def awaited(job: JobState) -> CommittedStep | None:
+    """Return the previous attempt's step while the job waits to see any checkpoint."""
+    committed = job.training.committed
+    if committed is None or job.training.has_seen_checkpoint or job.round.assignments:
+        return None
+    if not _binds(job, committed):
+        return None
+    # A daemon scans the directory only after a sighting.
+    if job.roster.durable_scanned and not training.is_home_unknown(job):
+        return None
+    return committed
+
+
+def awaited_directories(job: JobState) -> tuple[str, ...]:
+    committed = awaited(job)
+    if committed is None:
+        return ()
+    return (committed.home, *committed.others)
+
+
+def on_sighting(job: JobState, sighting: CheckpointSighting) -> None:
+    committed = awaited(job)
+    if committed is None:
+        return
+    if sighting.is_found:
+        job.training.has_seen_checkpoint = True
+        job.touch_all()
+    elif not job.training.has_logged_missing:
+        job.training.has_logged_missing = True
+        plan = f"waiting for the storage, for up to {job.settings.forming_timeout:g} s (forming_timeout)"
+        job.log(TrainingEvent(f"{_describe(committed)}; {plan}", level="warning"))
+
+
+def note_formed(job: JobState) -> None:
+    """Record the directory that the next attempt will compare, and forget a step that does not bind this one."""
+    state = job.training
+    state.first_directory = job.save_directory
+    if state.committed is not None and not _binds(job, state.committed):
+        state.committed = None
+
+
+def _binds(job: JobState, committed: CommittedStep) -> bool:
+    return (committed.edition, committed.home) == (job.editions.id, job.save_directory)
+
+
+def end_job(job: JobState, committed: CommittedStep) -> bool:
+    fix = "check its mount or restore it; to start over, use another --job"
+    reason = f"{_describe(committed)}, so nothing was trained: {fix}"
+    return job.end(ExitCode.CHECKPOINTS_SPENT, reason, retry=True, timeout=ExpiredTimeout("forming_timeout"))
+
+
+def _describe(committed: CommittedStep) -> str:
+    return f"an earlier attempt has committed step {committed.step} to {committed.home}, where no checkpoint is found"

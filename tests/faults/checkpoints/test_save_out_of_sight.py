@@ -1,0 +1,56 @@
+"""`save` is not where the job expects it: on one node of a DDP training, or after a requeue."""
+
+import os
+import signal
+
+import pytest
+
+from ...mentions import Mentions
+from ..cluster import reserves
+from .test_replication_alone import TRAINER as ENDLESS
+from .test_unwritable_node import TRAINER, steps_of
+
+pytestmark = pytest.mark.fault
+
+UNSHARED = TRAINER.replace('"-o", "remount,bind,ro", SHARED])', '"-t", "tmpfs", "none", SHARED]); break')
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="needs root for mount namespaces")
+@pytest.mark.parametrize("node", ["n1", pytest.param("n0", marks=pytest.mark.release)])
+def test_a_spare_replaces_a_node_that_sees_another_directory(launch, tmp_path, node):
+    shared = tmp_path / "shared"
+    shared.mkdir()
+    job = launch(
+        UNSHARED,
+        nodes=("n0", "n1", "n2"),
+        nproc=1,
+        prefix=["unshare", "--mount"],
+        env={"SHARED": str(shared), "BROKEN_NODE": node, "BROKEN_STEP": "6"},
+        active_world_size=2,
+        save=shared / "save",
+        save_interval=2,
+    )
+    job.wait_for(lambda: reserves(job) == {"n2/0"}, "the hot spare")
+    job.set_flag("spare is ready")
+    assert job.wait_end() == 0
+    assert [line["node"] for line in job.log("unwritable_node")] == [node]
+    assert {event.more["is_exact"] for event in job.events("finished")} == {True}
+    assert max(steps_of(job, 0)) <= min(steps_of(job, 1))
+    assert (shared / "save" / "latest_checkpointed_iteration.txt").read_text().strip() == "24"
+    assert not list(shared.glob("save/.perdure-marker-*"))
+
+
+def test_a_requeued_job_waits_for_its_save_and_does_not_create_it(launch, tmp_path):
+    save = tmp_path / "save"
+    job = launch(ENDLESS, nproc=1, save=save, save_interval=5, most_recent_k=2)
+    job.wait_log("checkpoint")
+    job.signal_agent(signal.SIGUSR1)
+    assert job.wait_end() == 75
+    step = int((save / "latest_checkpointed_iteration.txt").read_text())
+    save.rename(tmp_path / "unmounted")
+    job.start()
+    assert job.wait_log("training", "waiting")["text"] == Mentions(f"step {step}", str(save))
+    assert not save.exists()
+    (tmp_path / "unmounted").rename(save)
+    assert job.finish() == 0
+    assert [event.more["step"] for event in job.events("resumed")] == [0, step]
