@@ -27,7 +27,7 @@ from ...protocol.reports.probes import ProbeReport, ProbeRequest
 from ...protocol.reports.restore import RestoreReport
 from ...protocol.reports.round_progress import FirstStepTime
 from ...protocol.reports.standby import StandbyCost
-from .agents import directives, first_step, intake, kept_code, links, losses, silent_nodes
+from .agents import directives, first_step, intake, kept_code, links, losses, missing_save, silent_nodes
 from .phases import (
     aborting,
     copying,
@@ -66,7 +66,6 @@ from .policies.requests import chaos, directory_move, script_requests
 from .policies.results import replica_mismatch, resume_checks, skips, stored_cases
 from .policies.retries import (
     first_vote,
-    missing_save,
     optional_parts,
     overwrite_guard,
     stage_warm_up,

@@ -24,7 +24,6 @@ from ....protocol.exit_codes import ExitCode
 from ....protocol.messages.controller_agent import Directive, Kill, Phase, SlotPhase
 from ....protocol.names import NO_ROUND
 from ....protocol.training import TrainingRecord
-from ..policies.retries import missing_save
 from ..saves.orders import first_rank, first_writable
 from ..saves.ownership import launches
 from ..saves.resume import restores
@@ -36,7 +35,7 @@ from ..state.job_state import JobState
 from ..state.phase import ENDING, JobPhase
 from ..state.roster import AgentRecord
 from ..state.round import RoundState
-from . import first_step, kept_code
+from . import first_step, kept_code, missing_save
 
 _PHASES: dict[JobPhase, Phase] = {
     JobPhase.FORMING: Phase.HOLD,

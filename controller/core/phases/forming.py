@@ -9,11 +9,11 @@ from ....protocol.host.text import counted
 from ....protocol.log_events.checkpoints import InventoryLateEvent
 from ....protocol.log_events.job import AllocationEvent, FormingLateEvent
 from ....protocol.training import home_of
-from ..agents import sizing
+from ..agents import missing_save, sizing
 from ..agents.intake import exit_status
 from ..agents.links import log_newcomers
 from ..policies.processes import preview
-from ..policies.retries import missing_save, unstored_attempts
+from ..policies.retries import unstored_attempts
 from ..saves import orders
 from ..saves.ownership import directories, training
 from ..saves.resume.resume_wait import INVENTORY_TIMEOUT_S, give_up_inventories

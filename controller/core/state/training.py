@@ -14,7 +14,7 @@ from .saves import CheckpointRecord
 
 
 class CommittedStep(msgspec.Struct, frozen=True, omit_defaults=True):
-    """The newest step that a job has committed; see `policies/retries/missing_save.py`.
+    """The newest step that a job has committed; see `agents/missing_save.py`.
 
     home: `JobState.save_directory` in the job's first function.
     others: Further directories from which the job may resume.

@@ -9,13 +9,13 @@ Rules:
    mount. The launch after its final end is no requeue, and may start over.
 """
 
-from .....protocol.checkpoints import CheckpointSighting
-from .....protocol.exit_codes import ExitCode
-from .....protocol.faults import ExpiredTimeout
-from .....protocol.log_events.checkpoints import TrainingEvent
-from ...saves.ownership import training
-from ...state.job_state import JobState
-from ...state.training import CommittedStep
+from ....protocol.checkpoints import CheckpointSighting
+from ....protocol.exit_codes import ExitCode
+from ....protocol.faults import ExpiredTimeout
+from ....protocol.log_events.checkpoints import TrainingEvent
+from ..saves.ownership import training
+from ..state.job_state import JobState
+from ..state.training import CommittedStep
 
 
 def awaited(job: JobState) -> CommittedStep | None:
