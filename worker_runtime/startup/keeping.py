@@ -2,7 +2,8 @@
 
 Rules:
 1. A file is kept by its path, at its first import. Libraries are not, nor files that did not exist when the job began.
-2. A file that the job writes again before each import is generated, although an earlier job may have left it behind.
+2. A file that an earlier job has left behind may be generated too. It counts as that if this process has written it, or
+   if it has been written just before its first import and again before this one.
 3. A process never runs a changed file of which the job has only the digest. It ends the job instead.
 4. An unchanged file is imported with its cached bytecode, so that keeping reads no further file. Only the first few
    agents' processes read its source. The others leave that to their agent, which usually finds it kept already.
@@ -23,6 +24,7 @@ import time
 from .kept_files import (
     KEPT_CODE,
     NO_STATUS,
+    SCRIPT,
     STARTED_NS,
     KeptFile,
     KeptFiles,
@@ -66,6 +68,9 @@ class Keeper:
         """The files that were found as modules."""
         self._present: set[str] = set()
         """The kept files of which this process runs the present version after all."""
+        self._written: set[str] = set()
+        """The files that this process has written."""
+        self._script = os.environ.get(SCRIPT)
         self._relinked: dict[str, str] = {}
         """The script's first directory, by the one to which a symbolic link now leads."""
         self._standard = os.path.dirname(os.__file__)
@@ -79,13 +84,15 @@ class Keeper:
         path = os.path.abspath(path)
         if self._is_library(os.path.dirname(path)) or not path.isprintable():
             return None
+        is_written = path in self._written and path != self._script
         try:
             self.kept.refresh()
-            file = self.kept.files.get(path) or self._keep(path)
-            if file is None:
-                return None
-            if self._is_generated(file):
+            file = None if is_written else self.kept.files.get(path) or self._keep(path)
+            if is_written or (file is not None and self._is_generated(file)):
                 self.use_present(path)
+                self.kept.note_generated(path)
+                return None
+            if file is None:
                 return None
             if file.source is None:
                 file = self._with_source(file)
@@ -94,6 +101,12 @@ class Keeper:
         if file.script_directory is not None and file.script_directory != real_directory(path):
             self._relinked[real_directory(path)] = file.script_directory
         return file
+
+    def note_write(self, path: str) -> None:
+        try:
+            self._written.add(os.path.abspath(path))
+        except OSError:  # the working directory has been deleted
+            return
 
     def use_present(self, path: str) -> None:
         self._present.add(os.path.abspath(path))
@@ -119,9 +132,9 @@ class Keeper:
     def _keep(self, path: str) -> KeptFile | None:
         status = status_of(path)
         _, modified_ns, changed_ns = status
-        # A time in the future comes from another clock.
-        is_new = self._began_ns < modified_ns <= time.time_ns()
-        is_script = path in map(os.path.abspath, sys.argv[:1])
+        # A time in the future comes from another clock. A copy may have the original's time of modification.
+        is_new = self._began_ns < modified_ns <= time.time_ns() or _is_just_written(changed_ns)
+        is_script = path == self._script
         if status == NO_STATUS or (is_new and path not in self.kept.existing and not is_script):
             return None
         if changed_ns <= self._began_ns and not self._reads_sources and not is_script:
@@ -135,14 +148,14 @@ class Keeper:
         if self._has_peers and changed_ns > self._began_ns and 0 <= age_s < SPREAD_S:
             time.sleep(SPREAD_S - age_s)  # another node may have imported the earlier version just before the edit
         directory = None if path in self._found else real_directory(path)
-        was_rewritten = not is_script and _is_just_written(modified_ns)
+        was_rewritten = not is_script and _is_just_written(changed_ns)
         return self.kept.keep(KeptFile(path, digest_of(source), source, status, directory, was_rewritten))
 
     def _is_generated(self, file: KeptFile) -> bool:
-        if not file.was_rewritten:
+        if not file.was_rewritten or not _is_just_written(status_of(file.path)[2]):
             return False
-        status = status_of(file.path)
-        return status != file.status and _is_just_written(status[1])
+        # Not by its status, which may stay the same through two writes within a tick of the clock.
+        return read_present(file.path) not in (None, file.source)
 
     def _with_source(self, file: KeptFile) -> KeptFile:
         """Add this node's source to a file of which only the digest is known."""
@@ -239,10 +252,11 @@ def real_directory(script: str) -> str:
     return os.path.dirname(os.path.realpath(script))
 
 
-def _is_just_written(modified_ns: int) -> bool:
+def _is_just_written(changed_ns: int) -> bool:
     """Whether this rank, or another that has started with it, may have written a file for its next import."""
     started_ns = int(os.environ.get(STARTED_NS) or time.time_ns())
-    return modified_ns > max(started_ns, time.time_ns() - REWRITE_S * _NS)
+    now_ns = time.time_ns()
+    return max(started_ns, now_ns - REWRITE_S * _NS) < changed_ns <= now_ns
 
 
 def has_stale_bytecode(path: str, status: Status) -> bool:

@@ -31,6 +31,7 @@ def install() -> None:
     _patch_loader(keeper)
     _patch_open_code(keeper)
     _patch_finder(keeper)
+    _watch_writes(keeper)
     for name, patch in _AFTER_IMPORT.items():
         if name in sys.modules:
             patch(keeper, sys.modules[name])
@@ -102,6 +103,21 @@ def _patch_finder(keeper: Keeper) -> None:
         return spec
 
     finder_class.find_spec = classmethod(find_spec)
+
+
+def _watch_writes(keeper: Keeper) -> None:
+    def audit(event: str, arguments: "tuple[Any, ...]") -> None:  # this runs for every event, so it must be quick
+        if event == "open":
+            if arguments[2] & (os.O_WRONLY | os.O_RDWR):
+                note(arguments[0])
+        elif event == "os.rename":
+            note(arguments[1])
+
+    def note(path: "Any") -> None:
+        if not isinstance(path, int) and (name := os.fsdecode(path)).endswith(".py"):
+            keeper.note_write(name)
+
+    sys.addaudithook(audit)
 
 
 def _patch_after_import(keeper: Keeper, spec: "ModuleSpec") -> None:

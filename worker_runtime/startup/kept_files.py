@@ -20,6 +20,8 @@ KEPT_CODE = "PERDURE_KEPT_CODE"
 """The environment variable with the arguments of `keeping.Keeper`."""
 STARTED_NS = "PERDURE_STARTED_NS"
 """The environment variable with the Unix time at which the agent has started the rank."""
+SCRIPT = "PERDURE_SCRIPT"
+"""The environment variable with the path of the script that the job's command names, which is never generated."""
 BEGIN_KEEPING = os.path.join(os.path.dirname(__file__), "begin_keeping.py")
 LIMIT_BYTES = 64 << 20
 """The most source code that a job keeps. Of further files it keeps only the digests."""
@@ -90,6 +92,7 @@ class KeptFiles:
         files: The kept files by path.
         imported: The status of each file that a process has imported, and has left to the agent to keep.
         existing: Files that existed when the job began, and that it may import later.
+        generated: Kept files that have turned out to be generated, so that their changes are no edits.
         refused: Files that a process had to import, but that have changed and of which only the digest is known.
         names: The names of the kept modules and of their directories.
     """
@@ -101,6 +104,7 @@ class KeptFiles:
         self.files: dict[str, KeptFile] = {}
         self.imported: dict[str, Status] = {}
         self.existing: set[str] = set()
+        self.generated: set[str] = set()
         self.refused: list[str] = []
         self.names: set[str] = set()
         self.size = 0
@@ -135,6 +139,8 @@ class KeptFiles:
             self.imported.setdefault(*content)
         elif kind == "existing":
             self.existing.update(content)
+        elif kind == "generated":
+            self.generated.add(content)
         elif kind == "refused":
             self.refused.append(content)
 
@@ -167,6 +173,10 @@ class KeptFiles:
     def note_existing(self, paths: list[str]) -> None:
         if new := [path for path in paths if path not in self.existing]:
             self._append("existing", new)
+
+    def note_generated(self, path: str) -> None:
+        if path in self.files and path not in self.generated:
+            self._append("generated", path)
 
     def note_refusal(self, path: str) -> None:
         self._append("refused", path)

@@ -14,7 +14,7 @@ from perdure.protocol.host.syscalls import memfd_create
 from perdure.protocol.patching.startup import WRAPPED_STARTUP, with_sitecustomize
 from perdure.worker_runtime.agent.kept_code.sources import list_existing
 from perdure.worker_runtime.startup import kept_files
-from perdure.worker_runtime.startup.kept_files import KEPT_CODE, STARTED_NS, KeptFile, KeptFiles, digest_of
+from perdure.worker_runtime.startup.kept_files import KEPT_CODE, SCRIPT, STARTED_NS, KeptFile, KeptFiles, digest_of
 
 SHOW = "import losses\nprint(losses.WEIGHT)"
 
@@ -44,6 +44,7 @@ class Node:
         variables = {
             KEPT_CODE: f"{self.kept.address} {self.kept.token} {self.began_ns} {reads_sources:d} 0",
             STARTED_NS: str(time.time_ns()),
+            SCRIPT: str(self.folder / "train.py"),
             **(env or {}),
         }
         command = [sys.executable, *(words or ["train.py"])]
@@ -182,6 +183,32 @@ def test_a_generated_module_is_not_kept(node, is_left_over):
         node.write("losses.py", "WEIGHT = 0")
     node.write("train.py", f"import sys\nopen('losses.py', 'w').write('WEIGHT = ' + sys.argv[1])\n{SHOW}")
     assert [node.run("train.py", weight) for weight in ("1", "22", "333")] == ["1", "22", "333"]
+
+
+@pytest.mark.parametrize("is_left_over", [False, True])
+@pytest.mark.parametrize("write", ["echo print\\({0}\\) > stage.py", "cp -p variant_{0}.py stage.py"])
+def test_a_script_that_another_program_writes_is_not_kept(node, write, is_left_over):
+    for name, number in [("variant_1", 1), ("variant_2", 2), *[("stage", 0)] * is_left_over]:
+        node.write(f"{name}.py", f"print({number})")
+    commands = [write.format(number) for number in (1, 2)]
+    node.write("train.py", f"import os, runpy\nfor each in {commands}:\n os.system(each)\n runpy.run_path('stage.py')")
+    assert node.run().split() == node.run().split() == ["1", "2"]
+
+
+def test_a_script_that_a_wrapper_writes_is_not_kept(node):
+    node.write("train.py", "")
+    node.run()
+    for stage in "12":
+        node.write("stage.py", f"print({stage})")
+        assert node.run("stage.py") == stage
+
+
+def test_a_process_that_rewrites_a_module_imports_what_it_has_written(node):
+    node.write("losses.py", "WEIGHT = 1")
+    again = "import sys\nopen('losses.py', 'w').write('WEIGHT = 22')\ndel sys.modules['losses']"
+    node.write("train.py", f"{SHOW}\n{again}\n{SHOW}")
+    assert node.run().split() == node.run().split() == ["1", "22"]
+    assert node.kept.generated == {str(node.folder / "losses.py")}
 
 
 def test_libraries_are_not_kept(node):

@@ -6,14 +6,13 @@ from contextlib import suppress
 
 import trio
 
-from ....protocol.frameworks import split_python_command
 from ....protocol.host.text import first_few
 from ....protocol.log_events.faults import KeptCodeEvent
 from ....protocol.messages.controller_agent import Directive, Phase
 from ....protocol.messages.log_line import LogLine
 from ....protocol.names import NO_ROUND
 from ....protocol.run_files.editions import EDITION, Edition
-from ...startup.kept_files import KEPT_CODE, STARTED_NS
+from ...startup.kept_files import KEPT_CODE, SCRIPT, STARTED_NS
 from ..context import AgentContext
 from .node_copy import NodeCopy, in_time
 from .parts import delete_earlier_editions
@@ -30,6 +29,8 @@ class KeptCode:
 
     def __init__(self, context: AgentContext) -> None:
         self._context = context
+        scripts = [word for word in context.options.command if word.endswith(".py")]
+        self._script = os.path.abspath(scripts[0]) if scripts else ""
         self._id = 0
         self._copies: dict[int, NodeCopy] = {}
         self._scope = trio.CancelScope()
@@ -61,7 +62,7 @@ class KeptCode:
         self._changed = []
         for id in self._copies.keys() - {orders.edition, orders.before_reload}:
             self._copies.pop(id).close()
-        self.variables = {EDITION: str(edition.directory), KEPT_CODE: ""}
+        self.variables = {EDITION: str(edition.directory), KEPT_CODE: "", SCRIPT: self._script}
         try:
             copy = self._copies.get(self._id) or NodeCopy(context, edition, orders)
         except OSError as error:
@@ -84,9 +85,7 @@ class KeptCode:
 
     def _roots(self) -> list[str]:
         """Return the directories in which the script probably finds the user's modules."""
-        options = self._context.options
-        scripts = [word for word in split_python_command(options.command)[1] if word.endswith(".py")]
-        return [*(os.path.dirname(os.path.abspath(script)) for script in scripts[:1]), os.getcwd()]
+        return [*filter(None, [os.path.dirname(self._script)]), os.getcwd()]
 
     async def _delete_earlier(self, edition: Edition, kept: int) -> None:
         with suppress(OSError):
@@ -124,7 +123,9 @@ class KeptCode:
         with suppress(OSError):
             copy.kept.refresh()
             files = [file for file in copy.kept.files.values() if file.source is not None]
-            changed = await in_time(find_changed, files)
+            differing = await in_time(find_changed, files)
+            copy.kept.refresh()
+            changed = [path for path in differing if path not in copy.kept.generated]
             if changed and changed != self._changed:
                 self._log_changes(changed)
             self._changed = changed
