@@ -1,4 +1,4 @@
-"""Looks for the checkpoints of a requeued job; see `controller/core/policies/retries/missing_save.py`.
+"""Looks for the checkpoints of a requeued job; see `controller/core/agents/missing_save.py`.
 
 The agent does that, because a job in which only Megatron writes checkpoints has no checkpoint daemon.
 """

@@ -10,9 +10,9 @@ from perdure.protocol.control.script_requests import FrameworkCheckpoint
 from perdure.protocol.exit_codes import ExitCode
 from perdure.protocol.reports.kept_code import Launch
 
-from .....mentions import Mentions
-from ...harness import RANK, CoreHarness
-from ...harness_with_saves import DURABLE, SavingHarness
+from ....mentions import Mentions
+from ..harness import RANK, CoreHarness
+from ..harness_with_saves import DURABLE, SavingHarness
 
 PERDURE = replace(RANK, save="/save", num_job_retries_on_failure=1)
 MEGATRON = replace(RANK, trainer_save_dir="/save", num_job_retries_on_failure=1)
