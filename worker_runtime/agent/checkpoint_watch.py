@@ -37,12 +37,12 @@ class CheckpointWatch:
     async def _run(self, directories: tuple[str, ...], scope: trio.CancelScope) -> None:
         with scope:
             while True:
-                is_found = await run_abandonable(any, map(shows_checkpoint, directories))
+                is_found = await run_abandonable(any, map(_shows_checkpoint, directories))
                 self._deliver(CheckpointSighting(is_found))
                 await trio.sleep(PAUSE_S)
 
 
-def shows_checkpoint(directory: str) -> bool:
+def _shows_checkpoint(directory: str) -> bool:
     """Whether `directory` has a committed checkpoint of either writer, usable or not. Blocks, and creates nothing."""
     with suppress(OSError, ValueError):
         location = location_of(directory)

@@ -12,6 +12,7 @@ from pathlib import Path
 import trio
 from msgspec.structs import replace
 
+from ...checkpoint_io.format.names import TRACKER
 from ...checkpoint_io.storage.location import location_of, storage
 from ...protocol.blocking import run_abandonable
 from ...protocol.checkpoints import WriteTest, WriteTestResult
@@ -20,7 +21,6 @@ from ...protocol.host.files import FULL, remove_file
 from ...protocol.host.limited_reads import read_limited
 from ...protocol.host.notes import described
 from ...protocol.host.text import USER_TEXT_LIMIT, clean, shortened
-from .checkpoint_watch import shows_checkpoint
 
 MARKER_POLL_S = 0.1
 THREADS = 4
@@ -52,7 +52,8 @@ class WriteTester:
         result = WriteTestResult(test.number, self._node)
         with trio.move_on_after(TRIAL_S):
             marked_by = await run_abandonable(_mark, path, self._node, limiter=self._threads)
-            has_checkpoint = await run_abandonable(shows_checkpoint, test.directory, limiter=self._threads)
+            # `iter_N` is no evidence, because Megatron writes uncommitted shards there.
+            has_checkpoint = await run_abandonable(os.path.exists, Path(test.directory, TRACKER), limiter=self._threads)
             result = replace(result, marked_by=marked_by, has_checkpoint=has_checkpoint)
         self._deliver(result)
         if result.marked_by == self._node:

@@ -6,7 +6,7 @@ the same answer share a directory.
 
 1. If all nodes with ranks agree, the commit has failed for another reason.
 2. If no two nodes agree, `save` is not shared, and other nodes would not help.
-3. Otherwise the real `save` is the one with checkpoints, or else the one that most nodes see. The other nodes are
+3. Otherwise the real `save` is the one with the job's checkpoints, or else that of most nodes. The other nodes are
    excluded, and the round ends as after a fault, so that its steps can be rescued. Planning then uses hot spares, or
    requeues the job without those nodes. Waiting would gain nothing, because the job cannot store a step meanwhile.
 """
@@ -18,7 +18,7 @@ from ....protocol.exit_codes import ExitCode
 from ....protocol.log_events.blame import UnwritableNodeEvent
 from ..agents import intake
 from ..policies.nodes import move_conditions
-from ..saves import orders
+from ..saves import orders, safety
 from ..state import wording
 from ..state.job_state import JobState
 
@@ -39,7 +39,10 @@ def judge(job: JobState, directory: str, results: list[WriteTestResult | None]) 
             return False
         is_proven = len(groups) == len(results)
         return job.end(ExitCode.USAGE, f"{problem}; save to a file system that all nodes share", retry=not is_proven)
-    real = max(groups.values(), key=lambda group: (any(each.has_checkpoint for each in group), len(group)))
+    candidates = list(groups.values())
+    if safety.safe_step(job, safety.Loss.JOB) >= 0:  # otherwise any checkpoints are those of another training
+        candidates = [group for group in candidates if any(each.has_checkpoint for each in group)] or candidates
+    real = max(candidates, key=len)
     others = sorted(each.node for group in groups.values() if group is not real for each in group)
     return _leave(job, others, f"it sees another directory at {directory} than node {real[0].node}")
 

@@ -585,7 +585,8 @@ class JobState(msgspec.Struct):
         # The records show which of perdure's checkpoints are left. It never deletes the framework's last one.
         if known is not None and known.is_frameworks:
             candidates.append(replace(known, edition=edition.id))
-        steps = [record.step for record in self.saves.records.values() if record.durable_is_good]
+        good = [record for record in self.saves.records.values() if record.durable_is_good]
+        steps = [record.step for record in good if not self.training.abandons(record)]
         if steps and self.settings.save is not None:
             others = () if self.settings.save == home else (self.settings.save,)
             candidates.append(CommittedStep(max(steps), edition.id, home, others))

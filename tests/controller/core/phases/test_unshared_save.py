@@ -62,7 +62,7 @@ def test_a_spare_replaces_a_node_that_sees_another_directory(fails, directories,
 def test_without_a_spare_the_requeue_avoids_it(fails, restarts):
     core = running(3, replace(SAVING, num_in_job_restarts=restarts, min_world_size=3, num_job_retries_on_failure=2))
     fails(core)
-    answer(core, "aba")
+    answer(core, "aba", with_checkpoint="b")  # of another training
     core.settle()
     assert core.ending[0] == ExitCode.REQUEUE
     assert bad_nodes(core.state, []) == ["host1"]
