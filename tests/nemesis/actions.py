@@ -168,10 +168,14 @@ class Injection:
         self._kill(self.cluster.processes(FORK_SERVER))
 
     def kill_writer(self) -> None:
-        self._kill(self.cluster.processes(WRITER))
+        self._kill_busy(self.cluster.processes(WRITER))
 
     def kill_save_worker(self) -> None:
-        self._kill(self.cluster.processes(SAVE_WORKER))
+        self._kill_busy(self.cluster.processes(SAVE_WORKER))
+
+    def _kill_busy(self, writers: list[Process]) -> None:
+        """Prefer a frozen writer, because that has an unfinished write."""
+        self._kill([writer for writer in writers if writer.is_frozen] or writers)
 
     def kill_daemon(self) -> None:
         self._kill(self.cluster.processes(DAEMON))

@@ -19,7 +19,7 @@ from ..gpu.machines import PYTHON as CUDA_PYTHON
 from ..stubcuda.machine import StubMachine
 from ..warm import CHECKOUT, WITH_TORCH, PreloadingPopen, run_warm
 from . import linux
-from .history import End, History, Incident, Logged, LostWork, Note, Resumed
+from .history import End, History, Incident, Logged, LostWork, Note, Resumed, StatedRisk
 from .node import TEMPLATES, Node, Process
 from .sandbox import ROOT
 from .schedule import STEP_S, TIMEOUT_S
@@ -264,7 +264,7 @@ class Cluster:
         elif entry["event"] == "moved":
             self.history.moves.append(Logged(logged.at, logged.step or 0))
         elif entry["event"] == "lost_work":
-            self.history.lost_work.append(LostWork(logged.at, entry["reason"], entry["text"]))
+            self.history.lost_work.append(LostWork(logged.at, entry["reason"], entry["text"], entry["resume_step"]))
         elif entry["event"] == "write_wait" or TOO_SLOW in entry["text"]:
             self.history.slow_writes.append(logged)
 
@@ -275,6 +275,17 @@ class Cluster:
             with suppress(FileNotFoundError):
                 statuses.append(json.loads(path.read_bytes()))
         return max(statuses, key=lambda status: status["at"])
+
+    def note_stated_risk(self) -> None:
+        """Record the figures of the live status, with the step to which they refer."""
+        status = self._live_status()
+        risk, progress = status.get("at_risk"), status.get("progress")
+        if risk is None or progress is None:
+            return
+        # A rescue needs more than a copy, so `floors.py` checks it.
+        faults = (risk["process"], risk["node"])
+        figures = [None if fault["resumes_from"] == "rescue" else fault["steps"] for fault in faults]
+        self.history.stated_risks.append(StatedRisk(time.time(), progress["step"], *figures))
 
     def keep_evidence(self, folder: Path) -> None:
         """Save what would vanish with the sandbox."""

@@ -35,6 +35,8 @@ def describe(histories: list[History]) -> str:
         f"final copies: {sum(len(history.final_copies) for history in histories)}",
         f"losses beyond the stated risk: {', '.join(f'{count} {reason}' for reason, count in losses.items()) or 0}",
     ]
+    if stated_risks := sum(len(history.stated_risks) for history in histories):
+        lines.append(f"episodes with a stated risk: {stated_risks}")
     if blames := [blame for history in histories for blame in history.blames]:
         lines.append(f"blames: {sum(blame.names_culprit for blame in blames)} of {len(blames)} name a culprit")
         lines.append(f"swapped stragglers: {sum(blame.topic is Topic.STRAGGLER for blame in blames)}")

@@ -12,6 +12,7 @@ has survived, there is no floor. A slow machine can therefore hide a lost step, 
 from math import inf
 from typing import NamedTuple
 
+from ..exemptions import Exemption, is_exempt
 from .history import Action, History, Note, Point, Round
 from .schedule import (
     BUCKET_OUTAGES,
@@ -65,6 +66,8 @@ class Restart:
         unsettled = history.unsettled(self.before.whole_until, until)
         self.actions = [action for action in _harmful(unsettled) if action.end > self.before.entered]
         """The actions that may have ended the round, or have disturbed the restart."""
+        if self._has_replaced_writer():
+            self.actions = [action for action in self.actions if action.kind is not Kind.KILL_WRITER]
         self.end = next((end for end in history.ends if self.before.entered < end.at < until), None)
         """Set if the next round has other nodes."""
         self.rollbacks = _of_kind(unsettled, {Kind.ROLLBACK})
@@ -73,17 +76,35 @@ class Restart:
     def floor(self) -> Floor:
         """Return the highest floor."""
         floors = self._durable()
-        # The copy to `save` is tried only once.
-        if self.end is None or not _of_kind(self.actions, DURABLE_OUTAGES | DAEMON_FAULTS):
+        if not is_exempt({Exemption.OUTAGE: self._has_ended_in_outage()}):
             floors += [*self._in_memory(), *self._on_standby(), *self._maybe_local(), *self._left_on_nodes()]
             floors += self._after_training()
         floor = max((floor for floor in floors if floor.step not in self.damaged), default=NO_FLOOR)
         for rollback in self.rollbacks:
-            if is_disturbed(self.history, rollback):
+            if is_exempt({Exemption.FURTHER_FAULT: is_disturbed(self.history, rollback)}):
                 return NO_FLOOR
             if rollback.code == 0 or self._has_followed(rollback):
                 floor = min(floor, Floor(rollback.step, "a rollback has asked for it"))
         return floor
+
+    def _has_replaced_writer(self) -> bool:
+        """Whether one writer has died, and its rank has lived to give the orders to the next."""
+        others = [action for action in self.actions if action.kind is not Kind.KILL_WRITER]
+        if len(others) != len(self.actions) - 1:
+            return False
+        seen_later = {note.pid for note in self.history.notes if note.at >= self.until}
+        have_survived = all(note.pid in seen_later for note in self.before.last_notes.values())
+        return have_survived or all(action.kind in STOPS for action in others)
+
+    def _has_ended_in_outage(self) -> bool:
+        """Whether the job has ended before its next try could find that `save` works again.
+
+        The pause before a try is as long as the outage has lasted.
+        """
+        if self.end is None:
+            return False
+        outages = _of_kind(self.actions, DURABLE_OUTAGES | {Kind.FREEZE_DAEMON})
+        return any(self.end.at < outage.end + (outage.end - outage.start) for outage in outages)
 
     def _has_followed(self, rollback: Action) -> bool:
         """Whether a round has resumed from the step of a rollback, which can happen although the command fails."""
@@ -101,7 +122,8 @@ class Restart:
             return []
         step = boundaries[0].step
         blows = self._blows(boundaries)
-        if len(blows) > 1 and any(blow.kind not in RESCUE_SURVIVES for blow in blows):
+        is_cut_off = len(blows) > 1 and any(blow.kind not in RESCUE_SURVIVES for blow in blows)
+        if is_exempt({Exemption.FURTHER_FAULT: is_cut_off}):
             return []
         lost = self._lost_ranks(blows)
         if not lost:
@@ -127,22 +149,22 @@ class Restart:
         """Whether the manual promises to save the step, provided that its state has survived."""
         step = boundaries[0].step
         kinds = {action.kind for action in self.actions}
-        if Kind.FAULT_DURING_MOVE in kinds and kinds & {Kind.RAISE, Kind.KILL_RANK}:
-            return False  # after a fault, nothing is read from a GPU that needs a reset
-        if Kind.GPU_ERROR in kinds:
-            return False  # the state may be wrong
+        # After a fault, nothing is read from a GPU that needs a reset.
+        needs_reset = Kind.FAULT_DURING_MOVE in kinds and kinds & {Kind.RAISE, Kind.KILL_RANK}
         furthest = max((round.highest_step(Point.UPDATE) for round in self.earlier[:-1]), default=-inf)
-        if Kind.RAISE in kinds and step <= furthest + 1:
-            return False  # the state may be the cause of a failure that repeats
-        if any(line.step == step and line.at > self.before.entered for line in self.history.slow_writes):
-            return False
-        if any(self.before.entered < line.at < self.until for line in self.history.costly_rescues):
-            return False
-        if any(action.hits_controller for action in self.actions) and kinds & {Kind.PARTITION, *RUN_DIR_FAULTS}:
-            return False  # the next controller may be cut off from all ranks, or may have no journal
+        is_repeated = Kind.RAISE in kinds and step <= furthest + 1
+        is_slow = any(line.step == step and line.at > self.before.entered for line in self.history.slow_writes)
+        is_costly = any(self.before.entered < line.at < self.until for line in self.history.costly_rescues)
+        has_lost_controller = any(action.hits_controller for action in self.actions)
         outages = {action.kind for action in self.actions if action.end > boundaries[0].at}
         has_local_tier = self.history.setup.local_interval is not None and not outages & LOCAL_OUTAGES
-        return has_local_tier or not outages & DURABLE_OUTAGES
+        conditions = {
+            Exemption.SUSPECT_STATE: needs_reset or Kind.GPU_ERROR in kinds or is_repeated,
+            Exemption.SLOW_WRITE: is_slow or is_costly,
+            Exemption.LOST_JOURNAL: has_lost_controller and kinds & {Kind.PARTITION, *RUN_DIR_FAULTS},
+            Exemption.OUTAGE: outages & DURABLE_OUTAGES and not has_local_tier,
+        }
+        return not is_exempt(conditions)
 
     def _blows(self, boundaries: list[Note]) -> list[Action]:
         """Return the actions that hit the round's ranks, or the writers of their last step."""
@@ -190,12 +212,14 @@ class Restart:
     def _on_standby(self) -> list[Floor]:
         step = self._standby_step()
         kinds = {action.kind for action in self.actions}
-        if step is None or not kinds <= STANDBY_SURVIVES:
-            return []
         furthest = max((round.highest_step(Point.BEGIN) for round in self.earlier[:-1]), default=-inf)
-        if kinds & {Kind.RAISE, Kind.HANG, Kind.GPU_ERROR} and self.before.highest_step(Point.BEGIN) <= furthest + 1:
-            return []  # the state may be the cause of a failure that repeats
-        if any(self.before.entered < line.at < self.until for line in self.history.costly_writes):
+        is_repeated = self.before.highest_step(Point.BEGIN) <= furthest + 1
+        conditions = {
+            Exemption.FURTHER_FAULT: not kinds <= STANDBY_SURVIVES,
+            Exemption.SUSPECT_STATE: is_repeated and kinds & {Kind.RAISE, Kind.HANG, Kind.GPU_ERROR},
+            Exemption.SLOW_WRITE: any(self.before.entered < each.at < self.until for each in self.history.costly_writes),
+        }
+        if step is None or is_exempt(conditions):
             return []
         return [Floor(step, "the writers of all ranks had it as a standby checkpoint")]
 
@@ -234,7 +258,7 @@ class Restart:
         """Return the checkpoint that the round resumed from and its latest local one, if all their shards remain."""
         before = self.before
         floors = []
-        threats = NODE_FAULTS | DAEMON_FAULTS | {Kind.DRAIN, Kind.GPU_ERROR, Kind.DAMAGE}
+        threats = NODE_FAULTS | {Kind.FREEZE_DAEMON, Kind.DRAIN, Kind.GPU_ERROR, Kind.DAMAGE}
         is_only_stopped = self.end is not None and all(action.kind in ENDS for action in self.actions)
         is_written = is_only_stopped or not before.at_point(Point.UNWRITTEN)
         # A failed rollback is undone. Its step may be on an abandoned branch, beyond the job's newest checkpoint.

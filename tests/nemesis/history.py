@@ -117,6 +117,16 @@ class LostWork(msgspec.Struct, frozen=True, array_like=True):
     at: float
     reason: str
     text: str
+    resume_step: int = 0
+
+
+class StatedRisk(msgspec.Struct, frozen=True, array_like=True):
+    """The figures of `perdure status` before an episode, when all ranks had passed `step`. None is no limit."""
+
+    at: float
+    step: int
+    process_steps: int | None
+    node_steps: int | None
 
 
 class Incident(msgspec.Struct, frozen=True, array_like=True):
@@ -240,6 +250,8 @@ class History(msgspec.Struct, kw_only=True, omit_defaults=True):
     final_copies: list[Logged] = []
     resumes: list[Resumed] = []
     lost_work: list[LostWork] = []
+    stated_risks: list[StatedRisk] = []
+    """Only a Bridge seed records these."""
     incidents: list[Incident] = []
     blames: list[Blame] = []
     """Only a parallel seed records these."""

@@ -33,6 +33,13 @@ class Process(NamedTuple):
     command: str
     parent: int
 
+    @property
+    def is_frozen(self) -> bool:
+        try:
+            return Path(f"/proc/{self.pid}/stat").read_text().rpartition(")")[2].split()[0] == "T"
+        except OSError:
+            return False
+
     def send(self, number: int) -> bool:
         """Send a signal, and return whether the process still existed."""
         return send((self.pid, self.start), number)

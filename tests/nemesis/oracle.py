@@ -7,6 +7,7 @@ from math import inf
 from perdure.cli.launch.cluster_defaults import OTHER_WAIT_S
 from perdure.protocol.exit_codes import ExitCode
 
+from ..exemptions import Exemption, is_exempt
 from . import risks
 from .bridge import parallel_promises, promises
 from .floors import NODE_FAULTS, Restart, is_disturbed
@@ -24,13 +25,13 @@ END_CODES = {
 
 def violations(history: History) -> list[Violation]:
     """Return all violations, the earliest first."""
-    checks = [_progress, _bits, _resumes, _leftovers]
+    checks = [_progress, _bits, _resumes, _leftovers, _stated_risks]
     if history.setup.layout:
         checks += parallel_promises.CHECKS
     if history.setup.is_bridge:
         checks += promises.CHECKS
     else:
-        checks += [_lost_steps, _stated_risks, _rollbacks, _commands, _exit_codes, _stored_checkpoints]
+        checks += [_lost_steps, _rollbacks, _commands, _exit_codes, _stored_checkpoints]
     return sorted(violation for check in checks for violation in check(history))
 
 
@@ -133,12 +134,13 @@ def _allowed_codes(history: History, exit: Exit) -> set[int]:
         allowed |= {ExitCode.TERMINATED, -signal.SIGTERM}  # a starting agent has no handler yet
     if any(_refuses_start(action) for action in actions) and kinds & {Kind.KILL_AGENT, Kind.LOSE_NODE, Kind.TERMINATE}:
         allowed.add(ExitCode.USAGE)
-    if kinds & RUN_DIR_FAULTS and any(action.hits_controller for action in actions):
-        allowed |= {ExitCode.REQUEUE, ExitCode.CONTROLLER_LOST}  # the journal may be incomplete
+    if is_exempt({Exemption.LOST_JOURNAL: kinds & RUN_DIR_FAULTS and any(each.hits_controller for each in actions)}):
+        allowed |= {ExitCode.REQUEUE, ExitCode.CONTROLLER_LOST}
     rounds = [round for round in history.rounds() if round.entered < exit.at]
     if rounds and len(rounds[-1].at_point(Point.END)) == history.setup.world_size:
         allowed.add(ExitCode.COMPLETED)
-    if rounds and not Restart(history, rounds, exit.at).floor().step:
+    is_damaged = any(action.kind is Kind.DAMAGE for action in history.during(-inf, exit.at))
+    if rounds and not Restart(history, rounds, exit.at).floor().step and is_exempt({Exemption.DAMAGE: is_damaged}):
         allowed.add(ExitCode.CHECKPOINTS_SPENT)
     return allowed
 

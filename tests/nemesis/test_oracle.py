@@ -242,7 +242,8 @@ def test_a_rescue_must_reach_save_before_the_end(node_lost):
         (Kind.KILL_CONTROLLER, {}, False),
         (Kind.KILL_WRITER, {}, False),
         (Kind.PREEMPT, {}, False),
-        (Kind.KILL_DAEMON, {}, True),
+        (Kind.KILL_DAEMON, {}, False),
+        (Kind.FILL_DURABLE, {"lasts_s": 1}, False),
         (Kind.FILL_DURABLE, {"lasts_s": 3}, True),
         (Kind.DAMAGE, {"step": 9}, True),
     ],
@@ -288,11 +289,29 @@ def test_a_job_gives_up_a_node_only_after_waiting_for_it(node_lost):
 )
 def test_a_loss_beyond_the_stated_risk_needs_a_cause(rank_killed, reason, cause):
     resume_last_round_from(rank_killed, 10)
-    rank_killed.lost_work.append(LostWork(11.0, reason, ""))
+    rank_killed.lost_work.append(LostWork(11.0, reason, "", resume_step=10))
     assert rules(rank_killed) == ["stated risk"]
-    add_action(rank_killed, cause)
+    add_action(rank_killed, cause, step=11)
     assert rules(rank_killed) == []
     rank_killed.lost_work.append(LostWork(11.0, "unexplained", ""))
+    assert rules(rank_killed) == ["stated risk"]
+
+
+def test_storage_that_has_failed_before_the_lost_steps_explains_no_loss(rank_killed):
+    resume_last_round_from(rank_killed, 10)
+    rank_killed.lost_work.append(LostWork(11.0, "failing_storage", "", resume_step=10))
+    rank_killed.actions.insert(0, Action(number=9, kind=Kind.FILL_DURABLE, start=0.0, end=1.0, settled=2.0))
+    assert rules(rank_killed) == ["stated risk"]
+
+
+@pytest.mark.parametrize("reason", ["no_rescue", "late_checkpoint", "too_costly"])
+def test_timing_explains_no_loss_of_a_step_that_the_round_has_had_time_to_store(rank_killed, reason):
+    resume_last_round_from(rank_killed, 10)
+    first = rank_killed.notes[0]
+    rank_killed.notes[0] = replace(first, at=first.at - 60, step=7)
+    rank_killed.lost_work = [LostWork(11.0, reason, "", resume_step=7)]
+    assert rules(rank_killed) == []
+    rank_killed.lost_work = [LostWork(11.0, reason, "", resume_step=4)]
     assert rules(rank_killed) == ["stated risk"]
 
 
@@ -322,6 +341,13 @@ def test_a_stop_loses_no_step(finished):
 def test_other_bits_are_found(finished):
     finished.notes[-1] = replace(finished.notes[-1], bits="00000000")
     assert rules(finished) == ["wrong bits"]
+
+
+def test_a_dead_writer_costs_a_stop_no_step(finished):
+    (stop,) = [action for action in finished.actions if action.kind is Kind.TERMINATE]
+    finished.actions.append(replace(stop, kind=Kind.KILL_WRITER))
+    resume_last_round_from(finished, 23)
+    assert rules(finished) == ["lost steps"]
 
 
 @pytest.mark.parametrize("step", [17, 27])

@@ -89,6 +89,14 @@ def test_a_bridge_seed_reaches_every_moment_and_the_workers_of_its_writer(seed):
 
 
 @pytest.mark.parametrize("seed", BRIDGE_SEEDS[:2])
+def test_writers_die_in_most_saves_of_a_bridge_seed(seed):
+    plans = islice(draw_trainings(seed), 30)
+    saves = [episode for plan in plans for episode in plan.episodes if episode.moment is Moment.SAVE]
+    death = Kind.KILL_SAVE_WORKER if draw_setup(seed).has_megatrons_writer else Kind.KILL_WRITER
+    assert sum(any(planned.kind is death for planned in save.actions) for save in saves) > len(saves) / 2
+
+
+@pytest.mark.parametrize("seed", BRIDGE_SEEDS[:2])
 def test_a_bridge_seed_fills_both_tiers_and_frees_save_before_the_last_step(seed):
     outages = [(plan, outage) for plan in islice(draw_trainings(seed), 30) for outage in plan.outages]
     assert {outage.planned.kind for _, outage in outages} == {*SAVE_OUTAGES, Kind.FILL_LOCAL} - {None}

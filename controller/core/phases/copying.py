@@ -104,7 +104,8 @@ def _due_checkpoint(job: JobState) -> CheckpointRecord | None:
     if due_step <= max(safe_step(job, Loss.JOB), 0) or _are_ranks_writing(job, due_step):
         return None
     record = copy_choice.choose(job)
-    if record is None or (record.function, record.step) < (job.round_function, due_step):
+    # If the nodes lack the due step too, an older one still shortens the gap, and may have been due itself.
+    if record is None or record.function < job.round_function:
         return None
     return record
 
@@ -115,6 +116,11 @@ def _due_step(job: JobState) -> int:
     _, step = max(known.failed, known.required)
     if known.begun > known.skipped:
         _, step = max(known.begun, known.failed, known.required)
+    # The writers may have ended before any report on `save`.
+    for record in job.saves.records.values():
+        is_for_save = record.seen and record.alone is None and record.kind is CheckpointKind.REGULAR
+        if is_for_save and record.local.sound and record.function == job.round_function:
+            step = max(step, record.step)
     interval = job.settings.save_interval
     if isinstance(interval, int):
         step = max(step, (job.round.resumed_step or 0) // interval * interval)

@@ -769,7 +769,9 @@ def _retry_over_found(job: JobState, pending_commit: PendingCommit, agent: Agent
 def _commit_failed(job: JobState, report: SaveReport, agent: AgentRecord, *, from_scan: bool) -> None:
     """Handle a failed or delayed commit, or an uncommitted checkpoint that the initial scan has found."""
     if from_scan:
-        if report.save.attempt_id != job.attempt_id and not job.copy.is_copying(report.save):
+        # A writer may have outlasted the commit of a copy, and a deletion would take both.
+        is_committed = report.save in job.saves.records and job.saves.records[report.save].is_committed
+        if report.save.attempt_id != job.attempt_id and not job.copy.is_copying(report.save) and not is_committed:
             orders.prune_durable(job, report.save, agent)  # left unfinished by an earlier job
         return
     pending_commit = job.saves.commits.get(report.save)

@@ -77,7 +77,9 @@ def on_branch(job: JobState, function: int) -> list[CheckpointRecord]:
     own_start = job.round.checkpoints.own_start
     if own_start is not None and function == job.round_function:
         own = [record for record in own if job.is_of_round(record.save) or record.step <= own_start]
-    abandoned = abandoned_by_rollback((record.save for record in own), youngest=job.attempt_id)
+    # A later attempt cannot see a deleted checkpoint, such as one that has only repeated a step during a quarantine.
+    present = (record.save for record in own if record.local.is_present or record.durable.is_present)
+    abandoned = abandoned_by_rollback(present, youngest=job.attempt_id)
     base_age = job.saves.base_age
     own = [record for record in own if record.save not in abandoned and (base_age is None or record.age >= base_age)]
     return sorted(own, key=lambda record: (record.step, record.age), reverse=True)

@@ -3,6 +3,7 @@
 from collections import defaultdict
 from collections.abc import Iterator
 
+from ...exemptions import Exemption, is_exempt
 from ..history import Action, Blame, History, Point, Topic, Violation
 from ..schedule import Kind
 
@@ -19,7 +20,9 @@ def _blames(history: History) -> Iterator[Violation]:
     for blame in history.blames:
         if blame.of_program:
             yield Violation(blame.at, "wrong blame", f"{blame.source} blames the program or the data: {blame.text}")
-        elif blame.names_culprit and not any(_is_named(history, blame, action) for action in _causes(history, blame)):
+        elif is_exempt({Exemption.NO_WITNESS: not blame.names_culprit}):
+            continue
+        elif not any(_is_named(history, blame, action) for action in _causes(history, blame)):
             named = [] if blame.rank is None else [f"rank {blame.rank}"]
             detail = f"{blame.source} blames {', '.join([*named, *blame.nodes])}: {blame.text[:300]}"
             yield Violation(blame.at, "wrong blame", detail)

@@ -16,12 +16,15 @@ import torch.distributed as dist
 from megatron.bridge.training.callbacks import Callback
 
 import perdure
+from perdure.worker_runtime.rank.rescue import risk_reporter
 from tests.nemesis.bridge.schedule import PLACES, STEPS
 from tests.nemesis.warm_starts import fork_helpers_of_rank
 from tests.nemesis.workload import Trace, bits_of, fail_on_request, take_order
 from tests.warm_spawn import warm_up_spawn
 
 FOREVER_S = 3600
+STATING_STEPS = 2
+"""A round states its risk after this many steps. It would otherwise wait for longer than a training lasts."""
 
 
 class Probe(Callback):
@@ -30,6 +33,7 @@ class Probe(Callback):
     def __init__(self, trace_path, corpus_path):
         fork_helpers_of_rank()
         warm_up_spawn()
+        risk_reporter.MOST_STEPS = STATING_STEPS
         self._trace = Trace(trace_path)
         self._corpus = Path(corpus_path)
         self._round = "none"

@@ -48,6 +48,8 @@ QUIET_STEPS = (11, 13)
 SAVE_OUTAGES = {Kind.FILL_DURABLE: 2, Kind.FILL_SITE: 3, Kind.READ_ONLY_NODE: 3, None: 1}
 """A training has at most one outage of `save`, with these weights."""
 FILL_LOCAL_SHARE = 0.6
+DYING_WRITER_SHARE = 0.6
+"""In this share of the episodes at a save, the frozen writer dies."""
 OUTAGE_TAIL_S = 2.0
 """How long an outage continues at its last moment, so that a write in the background meets it."""
 TEST_WRITE_S = 5.0
@@ -129,6 +131,7 @@ def draw_trainings(seed: int) -> Iterator[Plan]:
     """Yield trainings without end."""
     random = Random(f"trainings {seed}")
     of_storage = Random(f"storage {seed}")
+    of_writers = Random(f"writers {seed}")
     setup = draw_setup(seed)
     numbers = count(1)
     while True:
@@ -142,6 +145,9 @@ def draw_trainings(seed: int) -> Iterator[Plan]:
             moment, step = random.choice(stretch)
             kinds = draw_kinds(random, setup, moment, step, WEIGHTS)
             actions = [draw_action(random, next(numbers), kind) for kind in kinds]
+            death = Kind.KILL_SAVE_WORKER if setup.has_megatrons_writer else Kind.KILL_WRITER
+            if moment is Moment.SAVE and death not in kinds and of_writers.random() < DYING_WRITER_SHARE:
+                actions.append(draw_action(of_writers, next(numbers), death))
             episodes.append(Episode(moment, step, actions))
         episodes[-1:-1] = [Episode(Moment.STEP, step, []) for step in QUIET_STEPS]
         outages = _draw_outages(of_storage, numbers, episodes)

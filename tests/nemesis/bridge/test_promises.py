@@ -6,7 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from .. import oracle
-from ..history import Action, Exit, History, Incident, Logged, Note, Point
+from ..history import Action, Exit, History, Incident, Logged, LostWork, Note, Point, StatedRisk
 from ..schedule import Kind
 from .schedule import STEPS
 
@@ -95,6 +95,46 @@ def test_a_preemption_must_save_unless_a_fault_has_come_with_it(correct):
     assert rules(correct) == []
 
 
+def test_a_dead_writer_costs_a_preemption_no_step(correct):
+    at = correct.rounds()[0].notes[-1].at + 0.001
+    correct.actions = []
+    del correct.exits[0]
+    add_action(correct, Kind.PREEMPT, at)
+    add_action(correct, Kind.KILL_WRITER, at)
+    assert set(rules(correct)) == {"lost steps"}
+
+
+@pytest.mark.parametrize(("kind", "expected"), [(Kind.KILL_RANK, {"lost steps"}), (Kind.LOSE_NODE, set())])
+def test_a_local_checkpoint_outlives_a_rank(correct, kind, expected):
+    with_only(correct, kind)
+    correct.local_saves.append(Logged(12.0, 2))
+    assert set(rules(correct)) == expected
+
+
+@pytest.mark.parametrize(
+    ("kind", "process_steps", "node_steps", "expected"),
+    [
+        (Kind.KILL_RANK, 1, 4, ["stated risk"]),
+        (Kind.KILL_RANK, 3, 3, []),
+        (Kind.LOSE_NODE, 1, 4, []),
+        (Kind.LOSE_NODE, 1, 2, ["stated risk"]),
+        (Kind.LOSE_NODE, 1, None, []),
+    ],
+)
+def test_a_fault_loses_no_more_than_the_status_has_stated(correct, kind, process_steps, node_steps, expected):
+    with_only(correct, kind)
+    correct.stated_risks.append(StatedRisk(13.8, 3, process_steps, node_steps))
+    assert rules(correct) == expected
+    add_action(correct, Kind.KILL_WRITER, 15.0)
+    assert rules(correct) == []
+
+
+def test_a_warning_about_lost_work_needs_a_cause(correct):
+    with_only(correct, Kind.KILL_RANK)
+    correct.lost_work.append(LostWork(27.0, "failing_storage", ""))
+    assert rules(correct) == ["stated risk"]
+
+
 def with_only(history, kind, *, end=30.0, **details):
     """Replace the job's faults by one outage, which begins in the first round and covers the restart."""
     del history.exits[0]
@@ -161,3 +201,5 @@ def test_only_the_death_of_a_rank_after_pretrain_may_fail_the_job(correct):
     assert rules(correct) == ["exit code"]
     add_action(correct, Kind.KILL_RANK, correct.notes[-1].at)
     assert rules(correct) == []
+    correct.exits[-1] = Exit(last.at, last.node, 70)
+    assert rules(correct) == ["exit code"]

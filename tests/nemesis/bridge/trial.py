@@ -83,6 +83,7 @@ class BridgeTrial(Trial):
             self._await_moment(episode)
             self._switch_outages(plan, index)
             if episode.actions:
+                cluster.note_stated_risk()
                 self._strike(episode, following)
             else:
                 self._aim_at(following)

@@ -7,11 +7,13 @@ python -m tests.simulation.trainings 3000000 3000300    # also writes that conti
 python -m tests.simulation.trainings 6000000 6000300    # commands, read-only tiers and replaced nodes
 python -m tests.simulation.trainings 7000000 7000300    # new processes in every round
 python -m tests.simulation.trainings 8000000 8000300    # sharded state, failed GPUs and standby checkpoints
+python -m tests.simulation.trainings 16000000 16000300  # like the seeds 10,000,000 below, and writers die
 """
 
 import sys
 import time
 
+from ...exemptions import USES
 from .scenario import Scenario
 
 
@@ -31,6 +33,7 @@ def main() -> int:
         except Exception as error:
             failed += 1
             print(f"seed {seed}: {error!r:.300}", flush=True)
+    print("excused:", {exemption.name: count for exemption, count in USES.most_common()})
     print(f"{len(seeds)} seeds, {time.process_time():.1f} s, {failed} failed")
     return int(failed > 0)
 

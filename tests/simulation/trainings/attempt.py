@@ -63,19 +63,28 @@ class Attempt(World):
         """The situations that have occurred; see `incidents.SITUATIONS`."""
         self.stop_codes: set[int] = set()
         """The exit codes that stop requests have asked for."""
-        self._first_stop_at = inf
+        self._stops: dict[bool, float] = {}
+        """When a signal (True) and an operator (False) first asked to stop."""
         self.is_stop_repeated = False
         """Whether the operator has asked again, which ends the job at once."""
         training.attempts.append(self)
-        self.disturbances = 0
         self.lost_at = -inf
         """When a process or a node was last lost."""
-        self.had_storage_fault = self.has_written = False
-        self.unsteady_at = -inf
-        """When a node was last lost or drained, or a tier was last broken or repaired."""
-        self.ending_at = inf
-        self.last_nodes: set[str] = set()
-        """The nodes whose checkpoints the job knew at `ending_at`, when the job began to end."""
+        self._lost_nodes: dict[str, float] = {}
+        """When each node was last lost."""
+        self.has_written = False
+        self.doomed_writes: list[int] = []
+        """For each writer that is to die, the lowest step of the checkpoint during which it does."""
+        self.died_with_writer: set[SaveId] = set()
+        """The checkpoints of which a shard has died with a writer that had no successor."""
+        self.dismissed_at = inf
+        """When the job has let its agents exit."""
+        self.was_storing_at_dismissal = False
+        self._joined_at: dict[SimAgent, float] = {}
+        self.copy_failed_at, self.failed_copies = -inf, 0
+        """When a daemon last gave up a copy or a commit that `save` had refused, and how often that has happened."""
+        self.idle_since = inf
+        """Since when nothing copies a step that `save` lacks."""
         self.operator = Operator(self)
         self.is_rollback_confirmed = True
         """Whether the operator's latest rollback, if any, has reported success."""
@@ -94,19 +103,59 @@ class Attempt(World):
     def covers(self, situation: str) -> None:
         self.covered.add(situation)
 
-    def note_stop(self, code: int) -> None:
-        """Note a request to stop. One that only turns a requeue into an end is no repeat."""
-        is_override = self.stop_codes == {ExitCode.REQUEUE} and code != ExitCode.REQUEUE
-        if self.clock.now >= self._first_stop_at + REPEAT_WINDOW_S and not is_override:
-            self.is_stop_repeated = True
-        self._first_stop_at = min(self._first_stop_at, self.clock.now)
+    def note_stop(self, code: int, *, is_signal: bool = False) -> None:
+        """Note a request to stop. Only one from the same source is a repeat."""
+        first_at = self._stops.setdefault(is_signal, self.clock.now)
+        self.is_stop_repeated |= self.clock.now >= first_at + REPEAT_WINDOW_S
         self.stop_codes.add(code)
+
+    @property
+    def first_stop_at(self) -> float:
+        return min(self._stops.values(), default=inf)
+
+    def _call_off_stop(self) -> None:
+        self.covers("called-off stop")
+        self._stops.clear()
+        self.stop_codes.clear()
+        self.is_stop_repeated = False
 
     def disturb(self) -> None:
         """Note that a process or a node is lost now."""
-        self.rounds[-1].is_disturbed = True
-        self.disturbances += 1
+        self.rounds[-1].disturbances += 1
         self.lost_at = self.clock.now
+
+    def kill_agent(self, agent: SimAgent, replaced_after_s: float | None) -> None:
+        self._lost_nodes[agent.node] = self.clock.now
+        super().kill_agent(agent, replaced_after_s)
+
+    def nodes_lost_since(self, since: float) -> set[str]:
+        return {node for node, lost_at in self._lost_nodes.items() if lost_at >= since}
+
+    def nodes(self) -> set[str]:
+        """Return the nodes whose agents have joined the job before it dismissed them, and have not been lost."""
+        until = min(self.clock.now, self.dismissed_at)
+        agents = (agent for agent, joined_at in self._joined_at.items() if joined_at < until)
+        return {agent.node for agent in agents if agent.alive or agent.left}
+
+    @property
+    def is_storing(self) -> bool:
+        return any(each.is_storing for each in (*self._daemons.values(), *self.trainers))
+
+    def has_shard(self, save: SaveId, rank: int) -> bool:
+        directories = [self.training.disks.local[node] for node in self.nodes()]
+        directories += filter(None, [self.training.directory])
+        return any(rank in directory.shards.get(save, ()) for directory in directories)
+
+    def began_write(self, rank: Trainer, save: SaveId) -> None:
+        for step in self.doomed_writes:
+            if step <= save.step:
+                self.doomed_writes.remove(step)
+                self.clock.after(self.clock.chance.uniform(0.0, 0.1), rank.lose_writer)
+                return
+
+    def note_refusal(self, directory: Directory, save: SaveId) -> None:
+        directory.refused_at, directory.refusal = self.wall, directory.error(save)
+        self.training.disks.checkpoints[save].was_refused = True
 
     # ---- the parts of the world ---------------------------------------------------------------------------------
 
@@ -121,6 +170,7 @@ class Attempt(World):
         return self.trainers[-1]
 
     def welcomed(self, agent: SimAgent) -> None:
+        self._joined_at.setdefault(agent, self.clock.now)
         self._daemons[agent].begin_session()
 
     # ---- events -------------------------------------------------------------------------------------------------
@@ -129,6 +179,9 @@ class Attempt(World):
         super().check(commands)
         rules.check_bounds(self)
         rules.check_trials(self)
+        if self.dismissed_at == inf and self.controller.job.state.has_dismissed_agents:
+            self.dismissed_at = self.clock.now
+            self.was_storing_at_dismissal = self.is_storing
         for command in commands:
             if isinstance(command, Log) and command.event == "struck" and command.fields.get("with_step") is not None:
                 rules.check_quarantine(self, command.fields["with_step"])
@@ -141,9 +194,8 @@ class Attempt(World):
                 self._roll_back(command)
             elif isinstance(command, Log) and command.event == "rollback" and "is undone" in command.text:
                 self._undo_rollback()
-            elif isinstance(command, Log) and command.event == "ending" and self.ending_at == inf:
-                self.ending_at = self.clock.now
-                self.last_nodes = {agent.node for agent in self.agents if self._has_sent_inventory(agent)}
+            elif isinstance(command, Log) and command.event == "called_off" and "perdure stop" in command.text:
+                self._call_off_stop()
             elif isinstance(command, Log) and command.event == "lost_work":
                 promises.check_loss(self, command)
             elif isinstance(command, Log) and command.event == "switched_off":
@@ -157,14 +209,17 @@ class Attempt(World):
         if self.exit_delay_s > World.exit_delay_s and self.controller.job.state.roster.census.of[SlotStatus.DYING]:
             self.covers("late exit signal")
 
-    def _has_sent_inventory(self, agent: SimAgent) -> bool:
-        return agent.alive and agent.welcomed and self._daemons[agent].scanned_at < self.clock.now - rules.NOTICED_S
+    def _watch_copies(self) -> None:
+        if self.dismissed_at == inf:
+            promises.check_copies(self)
+            self.clock.after(promises.WATCH_S, self._watch_copies)
 
     def _roll_back(self, line: Log) -> None:
         self.covers("rollback")
         training = self.training
-        self._before_rollback = (training.rolled_back_to, self.is_rollback_confirmed)
+        self._before_rollback = (training.rolled_back_to, training.base_step, self.is_rollback_confirmed)
         training.branch += 1
+        training.base_step = line.fields["step"]
         training.rolled_back_to = training.furthest_step = training.furthest_save = line.fields["step"]
         training.idle_attempts = self.idle_rounds = 0
         self.is_rollback_confirmed = False
@@ -174,7 +229,7 @@ class Attempt(World):
     def _undo_rollback(self) -> None:
         self.covers("undone rollback")
         self.training.branch -= 1
-        self.training.rolled_back_to, self.is_rollback_confirmed = self._before_rollback
+        self.training.rolled_back_to, self.training.base_step, self.is_rollback_confirmed = self._before_rollback
 
     def _take_answer(self, answer: Answer) -> None:
         request = self.operator.take(answer)
@@ -192,21 +247,26 @@ class Attempt(World):
                 return round
         resume = None if order.resume is None else self.training.disks.checkpoints[order.resume.save]
         round = TrueRound(order.round, order.world_size, resume, self.clock.now, resume.step if resume else 0)
-        round.is_disturbed = self.clock.now < self.lost_at + UNNOTICED_S
+        round.disturbances = int(self.clock.now < self.lost_at + UNNOTICED_S)
         round.is_abandoned = round.index <= self._rolled_back_in
         round.branch = self.training.branch - round.is_abandoned
         if not round.is_abandoned:
             rules.check_resume(self, round)
+        if not round.is_abandoned and resume is not None and resume.branch < round.branch:
+            self.training.base_step = resume.step  # a later job may ignore a rollback that has failed
         self.idle_rounds += bool(self.rounds and self.rounds[-1].faults)
         if self.rounds and not self.rounds[-1].has_failed:
             self.covers("planned round")
         self.rounds.append(round)
+        if len(self.rounds) == 1:
+            self._watch_copies()
         return round
 
     def reached(self, step: int) -> None:
         training = self.training
         if step > training.furthest_step:
             training.furthest_step, training.idle_attempts, self.idle_rounds = step, 0, 0
+        promises.check_risk(self)
         self.on_step()
 
     def begin_checkpoint(self, rank: Trainer, *, is_rescue: bool) -> SaveId:
@@ -230,6 +290,7 @@ class Attempt(World):
         self.has_written |= not self.over
         if error := directory.write(save, rank):
             self.covers(f"{'full' if error == FULL else 'failing'} {tier.value} tier")
+            self.note_refusal(directory, save)
         checkpoint = self.training.disks.checkpoints[save]
         if tier is Tier.LOCAL:
             checkpoint.written_at = self.wall

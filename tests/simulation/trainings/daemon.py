@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from functools import partial
-from math import inf
 from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
+from perdure.checkpoint_io.daemon.orders import DELAYED_S
 from perdure.checkpoint_io.storage.commits import quarantined
 from perdure.protocol import training
 from perdure.protocol.checkpoints import (
@@ -29,7 +29,8 @@ from perdure.protocol.messages.controller_agent import InventoryPart
 
 from ..agents import SimAgent
 from ..storage import AnOrder, digest_of
-from .disks import FAILING, IN_HOME, Directory
+from .disks import FAILING, IN_HOME, TRANSIENT, Directory
+from .retries import Retry
 
 if TYPE_CHECKING:
     from .attempt import Attempt
@@ -46,8 +47,14 @@ class Daemon:
         self._wanted: list[AnOrder] = []
         self._taken: set[AnOrder] = set()
         self._free_at: dict[type, float] = {}
-        self.scanned_at = inf
-        """When the daemon first sent its inventory."""
+        self._answered: set[AnOrder] = set()
+        self._retries: dict[AnOrder, Retry] = {}
+
+    @property
+    def is_storing(self) -> bool:
+        """Whether a copy to `save` or a commit is queued, runs, or awaits its next try."""
+        pending = (order for order in self._wanted if order not in self._answered)
+        return self._agent.alive and any(isinstance(order, CommitOrder | CopyShard) for order in pending)
 
     # ---- the inventory ------------------------------------------------------------------------------------------
 
@@ -58,7 +65,6 @@ class Daemon:
     def _scan(self) -> None:
         if not self._agent.alive:
             return
-        self.scanned_at = min(self.scanned_at, self._clock.now)
         reports = list(self._scan_durable(self._durable)) if self._durable else []
         for save, ranks in self._local.shards.items() if self._local else ():
             unconfirmed = training.training_id_of(save.attempt_id) not in self._local.confirmed
@@ -139,6 +145,8 @@ class Daemon:
                 start = max(self._clock.now, self._free_at.get(type(order), 0.0))
                 end = self._free_at[type(order)] = start + self._clock.chance.choice((0.002, 0.02, 0.2))
                 self._clock.at(end, partial(self._execute, order))
+                self._answered.discard(order)
+                self._retries.pop(order, None)
         self._taken = set(self._wanted)
 
     def _execute(self, order: AnOrder) -> None:
@@ -156,8 +164,28 @@ class Daemon:
                 reports = [self._replicate(order)]
             case CopyShard():
                 reports = [self._copy(order)]
+        if isinstance(order, CommitOrder | CopyShard) and self._tries_again(order, reports[-1].why):
+            return
+        self._answered.add(order)
         self._clock.say(self._agent, f"daemon: {reports[-1].event.value} {order.save!r} {reports[-1].tier.value}")
         self._agent.push(SaveReports(tuple(reports)))
+
+    def _tries_again(self, order: CommitOrder | CopyShard, error: str) -> bool:
+        """Schedule another try if `save` has refused the order, unless `save_timeout` is over by then."""
+        now = self._clock.now
+        retry = self._retries.setdefault(order, Retry(now, now + self._attempt.settings.save_timeout))
+        pause_s = retry.daemons_pause_s(now) if error in TRANSIENT else None
+        if pause_s is None:
+            del self._retries[order]
+            if error in (FAILING, *TRANSIENT):
+                self._attempt.copy_failed_at = now
+                self._attempt.failed_copies += 1
+            return False
+        if isinstance(order, CommitOrder) and now - retry.began_at >= DELAYED_S:
+            self._agent.push(SaveReports((SaveReport(order.save, SaveEvent.DELAYED, Tier.DURABLE, why=error),)))
+        self._clock.say(self._agent, f"daemon: retries {order.save!r} in {pause_s:.1f} s")
+        self._clock.after(pause_s, lambda: self._execute(order) if self._retries.get(order) is retry else None)
+        return True
 
     def _commit(self, order: CommitOrder) -> list[SaveReport]:
         directory, save = self._durable, order.save
@@ -167,8 +195,11 @@ class Daemon:
         if there is not None and there != order.over:
             directory.shards.pop(save, None)
             return [self._committed(there), *([] if there == save else [failed(why=f"{there} was committed first")])]
-        if directory.is_failing or len(directory.shards.get(save, ())) < order.world_size:
-            return [failed(why=FAILING if directory.is_failing else "shards are missing")]
+        if directory.is_failing:
+            self._attempt.note_refusal(directory, save)
+            return [failed(why=directory.refusal)]
+        if len(directory.shards.get(save, ())) < order.world_size:
+            return [failed(why="shards are missing")]
         del directory.shards[save]
         directory.committed[save.step] = save
         if there is not None:

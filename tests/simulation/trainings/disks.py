@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
+from math import inf
 
 from perdure.protocol.checkpoints import SaveId
 from perdure.protocol.training import TrainingRecord
@@ -18,6 +19,8 @@ class Checkpoint:
     is_damaged: no rank can read the checkpoint.
     is_old_format: a release that stored no identity has written it.
     is_trial: a search has saved it before its round restored a higher step.
+    is_due: the script has saved it for `save`.
+    was_refused: a tier has refused one of its shards, or its commit.
     written_at: the Unix time of its latest shard or replica on the local tier.
     """
 
@@ -30,6 +33,8 @@ class Checkpoint:
     is_poisoned: bool = False
     is_damaged: bool = False
     is_trial: bool = False
+    is_due: bool = False
+    was_refused: bool = False
     written_at: float = 0.0
 
     @property
@@ -54,6 +59,8 @@ class Directory:
     capacity: the number of checkpoints that fit.
     is_failing: every write fails.
     is_read_only: so does every deletion.
+    broken_at, repaired_at, refused_at: the Unix times at which it last broke, was repaired, and refused a write.
+    refusal: the error of that write.
     """
 
     path: str
@@ -66,6 +73,17 @@ class Directory:
     capacity: int | None = None
     is_failing: bool = False
     is_read_only: bool = False
+    broken_at: float = -inf
+    repaired_at: float = -inf
+    refused_at: float = -inf
+    refusal: str = ""
+
+    @property
+    def works(self) -> bool:
+        return not self.is_failing and self.capacity is None
+
+    def works_since(self, wall: float) -> bool:
+        return self.works and self.repaired_at <= wall
 
     def error(self, save: SaveId) -> str:
         """Return the error with which a shard of `save` would fail, or an empty string."""
@@ -98,6 +116,8 @@ class Directory:
 IN_HOME = -1
 FAILING, FULL = "EACCES: Permission denied", "ENOSPC: No space left on device"
 READ_ONLY = "EROFS: Read-only file system"
+TRANSIENT = (FULL, READ_ONLY)
+"""The errors after which a writer or a daemon tries again."""
 
 
 class Disks:

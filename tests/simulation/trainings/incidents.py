@@ -6,7 +6,7 @@ from collections.abc import Callable
 from functools import partial
 from math import inf
 
-from perdure.controller.core.state.events import OperatorAsked
+from perdure.controller.core.state.events import OperatorAsked, StopAsked
 from perdure.protocol.checkpoints import Tier
 from perdure.protocol.control.operator_request import Action, OperatorRequest
 from perdure.protocol.exit_codes import ExitCode
@@ -46,7 +46,6 @@ def kill_rank(attempt: Attempt) -> None:
 def lose_node(attempt: Attempt) -> None:
     chance = attempt.clock.chance
     attempt.disturb()
-    attempt.unsteady_at = attempt.clock.now
     agent = chance.choice(attempt.living())
     attempt.kill_agent(agent, chance.choice((None, 0.2, 8.0)))
     if chance.random() < 0.3:
@@ -62,7 +61,6 @@ def replace_node(attempt: Attempt) -> None:
             return
         attempt.covers("replaced node")
         attempt.disturb()
-        attempt.unsteady_at = clock.now
         agent = clock.chance.choice(attempt.living())
         attempt.kill_agent(agent, 0.05)
         attempt.training.disks.local[agent.node] = Directory(f"/local/{agent.node}")
@@ -84,6 +82,13 @@ def kill_rank_in_hand_over(attempt: Attempt) -> None:
 def kill_rank_at_next_checkpoint(attempt: Attempt) -> None:
     steps = -attempt.rounds[-1].step % 5
     attempt.clock.after(steps * STEP_S, lambda: attempt.ranks() and not attempt.over and kill_rank(attempt))
+
+
+def kill_writer(attempt: Attempt, then: Incident | None = None, *, is_last: bool = False) -> None:
+    """Kill a writer during the next checkpoint, which `then` may cause, or during the last one."""
+    attempt.doomed_writes.append(attempt.training.steps if is_last else 0)
+    if then is not None:
+        then(attempt)
 
 
 def lose_controller(attempt: Attempt) -> None:
@@ -114,10 +119,9 @@ def spoil_checkpoint(attempt: Attempt) -> None:
 
 def break_tier(attempt: Attempt, tier: Tier, *, is_full: bool, is_read_only: bool = False) -> None:
     chance, training = attempt.clock.chance, attempt.training
-    attempt.had_storage_fault = True
-    attempt.unsteady_at = attempt.clock.now
     local = training.disks.local[chance.choice(attempt.living()).node]
     directory = local if tier is Tier.LOCAL else training.directory or local
+    directory.broken_at = attempt.wall
     if not is_full:
         directory.is_failing = True
         directory.is_read_only = is_read_only
@@ -128,7 +132,8 @@ def break_tier(attempt: Attempt, tier: Tier, *, is_full: bool, is_read_only: boo
 
 
 def _repair_during(attempt: Attempt, directory: Directory) -> None:
-    attempt.unsteady_at = attempt.clock.now
+    attempt.clock.say("INCIDENT", f"{directory.path} is repaired")
+    directory.repaired_at = attempt.wall
     repair(directory)
 
 
@@ -140,9 +145,7 @@ def _ask(attempt: Attempt, action: Action, target: str = "", code: int = 0) -> N
     if attempt.controller.up and attempt.controller.finished is None:
         if action is Action.STOP:
             attempt.note_stop(code)
-        request = OperatorRequest(
-            str(attempt.clock.steps), action, "ada", target, code, forces=code == ExitCode.REQUEUE
-        )
+        request = OperatorRequest(str(attempt.clock.steps), action, "ada", target, code)
         attempt.controller.decide(OperatorAsked(request))
 
 
@@ -157,7 +160,6 @@ def reload_syntax_error(attempt: Attempt) -> None:
 
 
 def drain(attempt: Attempt) -> None:
-    attempt.unsteady_at = attempt.clock.now
     _ask(attempt, Action.DRAIN, attempt.clock.chance.choice((attempt.living()[-1].node, "0")))
 
 
@@ -170,11 +172,19 @@ def grow(attempt: Attempt) -> None:
 
 
 def stop(attempt: Attempt) -> None:
+    """Ask for the code that `perdure stop` sends."""
+    _ask(attempt, Action.STOP, code=int(ExitCode.TERMINATED))
+
+
+def stop_with_code_0(attempt: Attempt) -> None:
     _ask(attempt, Action.STOP)
 
 
 def preempt(attempt: Attempt) -> None:
-    _ask(attempt, Action.STOP, code=int(ExitCode.REQUEUE))
+    """Stop the job with a scheduler's signal, which cannot be called off."""
+    if attempt.controller.up and attempt.controller.finished is None:
+        attempt.note_stop(ExitCode.REQUEUE, is_signal=True)
+        attempt.controller.decide(StopAsked(int(ExitCode.REQUEUE), "SIGTERM"))
 
 
 def ask_for_checkpoint(attempt: Attempt) -> None:
@@ -227,7 +237,8 @@ INCIDENTS: list[tuple[Incident, float]] = [
     (reload_syntax_error, 0.5),
     (drain, 1),
     (grow, 1),
-    (stop, 0.7),
+    (stop, 0.35),
+    (stop_with_code_0, 0.35),
     (preempt, 3),
 ]
 """The possible incidents and their relative weights."""
@@ -246,3 +257,10 @@ OPERATED_INCIDENTS: list[tuple[Incident, float]] = [
     (kill_rank_at_next_checkpoint, 1.5),
 ]
 """The same for `scenario.OPERATED_SEEDS`."""
+
+WRITER_DEATHS: list[Incident] = [
+    kill_writer,
+    partial(kill_writer, is_last=True),
+    *(partial(kill_writer, then=incident) for incident in (preempt, stop, stop_with_code_0, reload, kill_rank)),
+]
+"""Each attempt of `scenario.DYING_WRITER_SEEDS` has two of these."""

@@ -15,11 +15,11 @@ from perdure.protocol.exit_codes import ExitCode
 from ..world import settings_with
 from .attempt import Attempt
 from .disks import Disks
-from .incidents import INCIDENTS, OPERATED_INCIDENTS, SITUATIONS, Incident, injector, preempt, repair
+from .incidents import INCIDENTS, OPERATED_INCIDENTS, SITUATIONS, WRITER_DEATHS, Incident, injector, preempt, repair
 from .moves import MOVE_INCIDENTS
-from .rules import Rule, require
 from .sharded import SHARDED_INCIDENTS, ShardedAttempt
 from .training import Training
+from .verdicts import Rule, require
 
 PAIRS = list(combinations(SITUATIONS, 2))
 """Each seed favors one of these pairs, so that a few hundred seeds reach each of them within one attempt."""
@@ -38,6 +38,8 @@ SHARDED_SEEDS = range(8_000_000, 9_000_000)
 """With these seeds, the state is sharded, GPUs fail, and second faults hit the writes of standby checkpoints."""
 MOVE_SEEDS = range(8_500_000, 9_000_000)
 """With these sharded seeds, the job has spare nodes, moves to them before a fault, and has faults during the moves."""
+DYING_WRITER_SEEDS = range(10_000_000, 19_000_000)
+"""With these seeds, writer processes die. Otherwise each is of the same kind as the seed 10,000,000 below it."""
 
 FAULTY_ATTEMPTS = 4
 """The number of attempts that get new faults. After them, requeued jobs run until they end."""
@@ -49,10 +51,12 @@ class Scenario:
 
     def __init__(self, seed: int, *, tracing: bool = False) -> None:
         self._seed, self._tracing = seed, tracing
+        self._kind = seed - DYING_WRITER_SEEDS.start if seed in DYING_WRITER_SEEDS else seed
+        """The seed whose range decides what can happen."""
         self._chance = chance = Random(f"trainings {seed}")
         self._favored = PAIRS[seed % len(PAIRS)]
         self._layout = chance.choice(([1], [2], [2], [3], [1, 1], [1, 1], [1, 1, 1], [2, 2]))
-        if seed in MOVE_SEEDS:
+        if self._kind in MOVE_SEEDS:
             self._layout = chance.choice(([1, 1, 1], [1, 1, 1, 1], [2, 2, 2]))
         self._disks = Disks(len(self._layout) + 1)
         self._trainings: list[Training] = []
@@ -62,7 +66,7 @@ class Scenario:
         """Run all attempts. Raises `Violation` if a rule is broken, and AssertionError for other invariants."""
         try:
             for _ in range(FAULTY_ATTEMPTS):
-                self._run_attempt(self._next_training(), self._draw_incidents())
+                self._run_attempt(self._next_training(), self._draw_incidents() + self._draw_writer_deaths())
             for training in self._trainings:
                 while not training.has_ended:
                     self._run_attempt(training, [])
@@ -98,12 +102,12 @@ class Scenario:
             save_timeout=20.0,
             **values,
         )
-        if self._seed in SLOW_SEEDS:
+        if self._kind in SLOW_SEEDS:
             settings = msgspec.structs.replace(settings, save_timeout=6.0, save_timeout_mode="stall", preempt_time=60.0)
-        if self._seed in MOVE_SEEDS:
+        if self._kind in MOVE_SEEDS:
             moves = chance.choice(("defects", "all", "all"))
             settings = msgspec.structs.replace(settings, active_world_size=2, preventive_moves=moves)
-        if self._seed in SPENT_SEEDS:
+        if self._kind in SPENT_SEEDS:
             settings = msgspec.structs.replace(settings, respawn=chance.random() < 0.8)
         steps, marks_updates, saves_after_loop = (
             chance.choice((25, 33, 40)),
@@ -121,7 +125,7 @@ class Scenario:
         if how == "rollback":
             steps = {each.step for each in training.stored() if each.is_intact and each.branch == training.branch}
             if steps := sorted(steps - {training.settings.ckpt_step}):
-                changes["ckpt_step"] = chance.choice(steps)
+                changes["ckpt_step"] = training.base_step = chance.choice(steps)
                 training.branch += 1
                 training.rolled_back_to = None
         elif how != "same":
@@ -136,7 +140,7 @@ class Scenario:
                 inherited.update(save for save, each in self._disks.checkpoints.items() if training.owns(each))
             training = Training(
                 f"t{len(self._trainings)}", self._disks, training.settings, training.steps, training.marks_updates,
-                training.saves_after_loop, branch=training.branch, inherited=inherited,
+                training.saves_after_loop, branch=training.branch, base_step=training.base_step, inherited=inherited,
                 left_behind=set(training.left_behind), rolled_back_to=training.rolled_back_to and inf,
             )  # fmt: skip
             self._trainings.append(training)
@@ -151,11 +155,11 @@ class Scenario:
 
     def _draw_incidents(self) -> list[tuple[int, Incident]]:
         """Return the incidents of an attempt, each with the number of steps that precede it."""
-        if self._seed in SHARDED_SEEDS:
-            table = MOVE_INCIDENTS if self._seed in MOVE_SEEDS else SHARDED_INCIDENTS
+        if self._kind in SHARDED_SEEDS:
+            table = MOVE_INCIDENTS if self._kind in MOVE_SEEDS else SHARDED_INCIDENTS
             kinds, weights = zip(*table, strict=True)
             return [(self._chance.randint(1, 30), kind) for kind in self._chance.choices(kinds, weights, k=4)]
-        if self._seed in OPERATED_SEEDS or self._seed in SPENT_SEEDS[::2]:
+        if self._kind in OPERATED_SEEDS or self._kind in SPENT_SEEDS[::2]:
             kinds, weights = zip(*OPERATED_INCIDENTS, strict=True)
             return [(self._chance.randint(1, 30), kind) for kind in self._chance.choices(kinds, weights, k=7)]
         chance, (kinds, weights) = self._chance, zip(*INCIDENTS, strict=True)
@@ -167,25 +171,30 @@ class Scenario:
             (due, SITUATIONS[name]) for due, name in zip(dues, self._favored, strict=True) if SITUATIONS[name]
         ]
 
+    def _draw_writer_deaths(self) -> list[tuple[int, Incident]]:
+        if self._seed not in DYING_WRITER_SEEDS:
+            return []
+        return [(self._chance.randint(1, 30), kind) for kind in self._chance.choices(WRITER_DEATHS, k=2)]
+
     def _run_attempt(self, training: Training, plan: list[tuple[int, Incident]]) -> None:
         attempt, chance = self._begin(training), self._chance
         attempt.exit_delay_s = 4.0 if "late exit signal" in self._favored else chance.choice((0.01, 0.5, 4.0))
         attempt.is_old_release = len(self.attempts) == 1 and chance.random() < 0.15
         attempt.write_s = chance.choice((0.05, 0.2, 1.5))
-        if self._seed in SLOW_SEEDS:
+        if self._kind in SLOW_SEEDS:
             attempt.slow_write_s = chance.choice((0.0, 0.5, 1.0, 3.0, 10.0, chance.uniform(0.0, 10.0)))
-        if self._seed in CARRYING_SEEDS:
+        if self._kind in CARRYING_SEEDS:
             attempt.carries_writes, attempt.has_standbys = True, chance.random() < 0.5
-        if self._seed in OPERATED_SEEDS:
+        if self._kind in OPERATED_SEEDS:
             attempt.carries_writes = chance.random() < 0.3
-        if self._seed in SPENT_SEEDS:
+        if self._kind in SPENT_SEEDS:
             attempt.carries_writes = chance.random() < 0.5
             attempt.spends_processes = True
             attempt.is_single_use = chance.random() < 0.8
-        if self._seed in SHARDED_SEEDS:
+        if self._kind in SHARDED_SEEDS:
             attempt.standby_interval = chance.choice((1, 1, 3))
             attempt.spends_processes = attempt.is_single_use = chance.random() < 0.6
-        attempt.searches = self._seed in SEARCHING_SEEDS
+        attempt.searches = self._kind in SEARCHING_SEEDS
         attempt.crash_chance = chance.choice((0.0, 0.0, 0.0, 0.003))
         attempt.on_step = injector(attempt, plan)
         while not (attempt.controller.finished and not attempt.living()) and attempt.clock.step(END_WITHIN_S):
@@ -207,7 +216,7 @@ class Scenario:
         others = [each for each in self._trainings if each is not training]
         started_at = self.attempts[-1].wall + 60.0 if self.attempts else 1_800_000_000.0
         seed = self._chance.getrandbits(32)
-        kind = ShardedAttempt if self._seed in SHARDED_SEEDS else Attempt
+        kind = ShardedAttempt if self._kind in SHARDED_SEEDS else Attempt
         attempt = kind(seed, self._layout, training, others, started_at, tracing=self._tracing)
         if not training.has_ended and any(each.training is training for each in self.attempts):
             attempt.covers("requeue")

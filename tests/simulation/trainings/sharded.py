@@ -38,10 +38,6 @@ class ShardedTrainer(Trainer):
     attempt: ShardedAttempt
     has_failed_gpu = False
 
-    def __init__(self, attempt: Attempt, agent: SimAgent, slot: Slot, generation: int) -> None:
-        self._promoted: set[SaveId] = set()
-        super().__init__(attempt, agent, slot, generation)
-
     def _reset(self, carried: tuple[SaveId, ...] = ()) -> None:
         super()._reset(carried)
         self._kept: list[SaveId] = []
@@ -66,8 +62,8 @@ class ShardedTrainer(Trainer):
 
     def _next_step(self) -> None:
         is_due = 0 < self.step < self.training.steps and self.step % self.attempt.standby_interval == 0
-        if is_due and self.step not in self._saved and len(self._writing) < BUFFERS:
-            if len(self._kept) + len(self._writing) >= BUFFERS:
+        if is_due and self.step not in self._saved and self._busy_buffers < BUFFERS:
+            if len(self._kept) + self._busy_buffers >= BUFFERS:
                 self._drop_oldest()
             save = self.attempt.begin_checkpoint(self, is_rescue=True)  # it is retained like one
             self._kept.append(save)
@@ -75,7 +71,17 @@ class ShardedTrainer(Trainer):
         super()._next_step()
 
     def _protection(self) -> Protection:
-        return Protection(standby_steps=self.attempt.standby_interval)
+        """While writes delay the standby checkpoints, the figure grows in powers of two."""
+        round, steps = self.truth, self.attempt.standby_interval
+        newest_step = max([round.standby_step, round.resume.step if round.resume else 0, *self._staged_steps])
+        if (delayed_steps := round.step - newest_step - steps) > 0:
+            steps += 1 << delayed_steps.bit_length()
+        return Protection(standby_steps=steps)
+
+    @property
+    def _staged_steps(self) -> list[int]:
+        """The steps of this round's checkpoints that no rank has skipped, which the ranks learn by their votes."""
+        return [step for step in self._saved if step not in self.truth.skipped_steps]
 
     def _drop_oldest(self) -> None:
         self.truth.standbys[self._kept.pop(0).step].remove(self.rank)

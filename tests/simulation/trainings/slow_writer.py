@@ -23,6 +23,8 @@ class Shard:
     called_at: float
     needs_s: float
     is_periodic: bool
+    number: int
+    """See `Trainer.is_current`."""
     done_s: float = 0.0
 
 
@@ -42,7 +44,7 @@ class SlowWriter:
 
     def _advance(self) -> None:
         trainer = self._trainer
-        self._queue = [each for each in self._queue if trainer.is_writing(each.save, each.rank)]
+        self._queue = [each for each in self._queue if trainer.is_current(each.save, each.rank, each.number)]
         if not self._queue:
             return
         active = self._queue[0]

@@ -7,10 +7,11 @@ from itertools import combinations
 import pytest
 
 from perdure.controller.core.job import RULES
-from perdure.controller.core.phases import operator_rollback, planning, tentative_restart
+from perdure.controller.core.phases import copying, operator_rollback, planning, tentative_restart
 from perdure.controller.core.policies.retries import escalation, giving_up
 from perdure.controller.core.saves.after_fault import rescue, write_policy, writes
 from perdure.controller.core.saves.resume import rollback
+from perdure.controller.core.saves.risk import risk
 from perdure.controller.core.saves.tiers import copy_choice, spills
 from perdure.controller.core.saves.tracking import lower_steps, outcomes, repeated_save
 from perdure.controller.core.saves.trust import quarantine, trust
@@ -20,9 +21,9 @@ from perdure.protocol import training
 from perdure.protocol.checkpoints import Tier
 
 from .moves import FAULTS_DURING_MOVES
-from .rules import Rule, Violation
-from .scenario import MOVE_SEEDS, OPERATED_SEEDS, PAIRS, SEARCHING_SEEDS, SHARDED_SEEDS, SPENT_SEEDS, Scenario
+from .scenario import DYING_WRITER_SEEDS, SLOW_SEEDS, MOVE_SEEDS, OPERATED_SEEDS, PAIRS, SEARCHING_SEEDS, SHARDED_SEEDS, SPENT_SEEDS, Scenario
 from .sharded import SECOND_FAULTS
+from .verdicts import Rule, Violation
 
 pytestmark = pytest.mark.slow
 
@@ -86,6 +87,16 @@ def test_rules_hold_with_preventive_moves_and_faults_during_them() -> None:
     assert not wanted
 
 
+def test_rules_hold_if_writers_die() -> None:
+    wanted = {"dead writer", "second writer", "called-off stop"}
+    for number in range(SEARCHED_SEEDS):
+        if number < 6 or wanted:
+            for kind in (SLOW_SEEDS, OPERATED_SEEDS, SHARDED_SEEDS):
+                for attempt in Scenario(DYING_WRITER_SEEDS[kind[number]]).run().attempts:
+                    wanted -= attempt.covered
+    assert not wanted
+
+
 REGRESSIONS = {
     242: "a stop after all ranks were killed",
     670: "a stop while the last checkpoint is being written",
@@ -105,7 +116,14 @@ REGRESSIONS = {
     8_222_572: "a death and a stop, before the ranks have reported the cost of their first standby checkpoint",
     6_063_337: "a job gives up the wait for a write that would save one step",
     6_279_845: "a dead rank has staged its shard for a read-only tier",
-    6_457_427: "a local checkpoint completes during the final copy of the previous one",
+    6_158_622: "without `save`, a shard of the last step is on a node of an earlier attempt",
+    8_067_381: "a round saves the last step again, and fails",
+    3_000_101: "an agent is replaced while its writer copies a due step",
+    12_000_402: "the newest due step is lost, and an earlier one is only on the local tier",
+    12_000_105: "a writer dies in a stop, and the local tier of another node is full",
+    13_000_215: "the ranks crash in the step after which they were to stop",
+    18_500_403: "the writer of a dead rank dies with its standby checkpoint",
+    6_457_427: "a deleted local checkpoint has repeated a step below a quarantined one",
     6_464_151: "a node is lost just before a preemption, while its writes continue",
     6_497_833: "a failover while a rescue waits for a deletion",
     6_548_252: "a failed round concludes the only request, whose timer must not stay",
@@ -142,6 +160,7 @@ def test_rules_hold_with_new_seeds() -> None:
     for _ in range(200):
         Scenario(secrets.choice(OPERATED_SEEDS)).run()
         Scenario(secrets.choice(SHARDED_SEEDS)).run()
+        Scenario(secrets.choice(DYING_WRITER_SEEDS)).run()
 
 
 def test_same_seed_gives_the_same_trace() -> None:
@@ -276,6 +295,18 @@ FAULTS = {
     "a failed GPU discards the standby checkpoint": (
         Rule.VERIFIED, "host memory had", SHARDED_SEEDS[0],
         [(trust, "objection_to_standbys", distrust_failed_devices)],
+    ),
+    "a due step stays on the local tier while the job trains": (
+        Rule.NO_IDLE_GAP, "nothing has copied", 3_000_101,
+        [(copying, "_due_checkpoint", returns(None))],
+    ),
+    "the stated risk ignores which checkpoints exist": (
+        Rule.RISK, "but the status says", 0,
+        [(risk, "_with_lag", lambda job, steps, loss, pinged_step: steps)],
+    ),
+    "the replicas leave before a dead rank's disk has accepted its shard": (
+        Rule.VERIFIED, "a replica had the state", 6_279_845,
+        [(writes, "_may_be_refused", returns(value=False))],
     ),
     "a job ends with its newest step on the local tier": (
         Rule.NOTHING_BEHIND, "only on the local tier", 0,

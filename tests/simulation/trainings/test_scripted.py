@@ -9,9 +9,9 @@ from ..world import settings_with
 from . import incidents
 from .attempt import Attempt
 from .disks import Disks
-from .rules import Violation
 from .scripting import run_until
 from .training import ScriptFault, Training, Where
+from .verdicts import Violation
 
 
 def start(**settings) -> Attempt:
@@ -20,7 +20,7 @@ def start(**settings) -> Attempt:
     return Attempt(0, [1, 1], training, [], 1_800_000_000.0, tracing=False)
 
 
-@pytest.mark.parametrize(("stop", "code"), [(incidents.stop, 0), (incidents.preempt, 75)])
+@pytest.mark.parametrize(("stop", "code"), [(incidents.stop_with_code_0, 0), (incidents.preempt, 75)])
 def test_stop_after_the_return_waits_for_the_last_checkpoint(stop, code: int) -> None:
     attempt = start(preempt_time=120.0)
     run_until(attempt, lambda: attempt.training.furthest_step == 44)
@@ -37,7 +37,7 @@ def test_lost_node_does_not_continue_an_outage_that_is_over() -> None:
     attempt.training.faults.append(ScriptFault(Where.SETUP, "RuntimeError", None, lasts_s=4.0))
     incidents.kill_rank(attempt)
     run_until(attempt, lambda: attempt.training.furthest_step == 35)
-    attempt.rounds[-1].is_disturbed = True
+    attempt.disturb()
     attempt.kill_agent(attempt.agents[1], None)
     attempt.run_to_the_end(200.0)
     assert attempt.controller.finished.code == 0

@@ -17,6 +17,7 @@ With `Training.saves_after_loop`, the call with `last=True` follows the loop ins
 from __future__ import annotations
 
 import signal
+from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial
@@ -68,7 +69,8 @@ from ..ranks import Place, SimRank
 from ..saving import BUFFERS
 from ..storage import digest_of
 from .commands import StepOrders
-from .disks import FAILING, READ_ONLY, Checkpoint
+from .disks import FAILING, FULL, READ_ONLY, TRANSIENT, Checkpoint
+from .retries import Retry
 from .slow_writer import Shard, SlowWriter
 from .training import ScriptFault, Where
 
@@ -79,6 +81,10 @@ STEP_S = 0.1
 TRIAL_STEPS = (1, 2, 10)
 POISON = ScriptFault(Where.STEP, "FloatingPointError", None)
 """The failure in the first step after restoring a poisoned checkpoint."""
+WRITER_DIED = "the writer process died"
+WRITER_START_S = 0.3
+TENTATIVE_TRIES = MAX_WRITERS = 3
+"""As in `checkpoint_io/saving`, which would import torch."""
 
 FAILURES = {
     GIVEN_UP: ShardFailure.GIVEN_UP,
@@ -86,6 +92,8 @@ FAILURES = {
     SKIPPED + BUSY[0]: ShardFailure.BUSY,
     FAILING: ShardFailure.REFUSED,
     READ_ONLY: ShardFailure.REFUSED,
+    FULL: ShardFailure.NO_SPACE,
+    WRITER_DIED: ShardFailure.WRITER_GONE,
 }
 """The kind of each simulated error that is not a plain one."""
 
@@ -101,11 +109,13 @@ class TrueRound:
     was_restored: a rank has begun to read `resume`.
     was_unreadable: a rank could not read `resume`.
     reuses_processes: a rank's process had run an earlier round.
-    is_disturbed: a process or a node was lost during the round, or before the next one.
+    disturbances: how many processes or nodes were lost during the round, or before the next one.
+    stepped_at: when `step` was finished.
     branch: see `Checkpoint.branch`.
     is_abandoned: an operator's rollback has ended the round, or has followed it.
     survivors: the ranks that have offered to save `step`.
     offered_at: when the first of them did.
+    protection: what rank 0 has reported for the stated risk.
     standbys: the ranks that keep a standby checkpoint of each step; see `sharded.py`.
     """
 
@@ -119,19 +129,29 @@ class TrueRound:
     was_restored: bool = False
     was_unreadable: bool = False
     reuses_processes: bool = False
-    is_disturbed: bool = False
+    disturbances: int = 0
+    stepped_at: float = -inf
     branch: int = 0
     is_abandoned: bool = False
     survivors: list[Trainer] = field(default_factory=list)
     offered_at: float = inf
+    skipped_steps: set[int] = field(default_factory=set)
     nodes: set[str] = field(default_factory=set)
-    has_stated_risk: bool = False
+    protection: Protection | None = None
     standbys: dict[int, set[int]] = field(default_factory=dict)
 
     @property
     def standby_step(self) -> int:
         """The highest step that all ranks keep in host memory, or 0."""
         return max((step for step, ranks in self.standbys.items() if len(ranks) == self.size), default=0)
+
+    @property
+    def has_stated_risk(self) -> bool:
+        return self.protection is not None
+
+    @property
+    def is_disturbed(self) -> bool:
+        return self.disturbances > 0
 
     @property
     def has_failed(self) -> bool:
@@ -142,6 +162,8 @@ class TrueRound:
         if not all(rank.runs(self) for rank in ranks) or sum(rank.fails(Where.STEP) for rank in ranks):
             return
         self.step += 1
+        self.stepped_at = ranks[0].clock.now
+        next(rank for rank in ranks if rank.rank == 0).report_risk()
         ranks[0].attempt.reached(self.step)
         for rank in ranks:
             rank.finish_step()
@@ -166,6 +188,16 @@ class Trainer(SimRank):
         """The tiers that are still to be written, by checkpoint and shard."""
         self._staged: set[tuple[SaveId, int]] = set()
         """Those that have been offered to the controller after a fault."""
+        self._numbers: dict[tuple[SaveId, int], int] = {}
+        """Counts the starts of each shard, so that the timers of a dead writer do nothing."""
+        self._retries: dict[tuple[SaveId, int], Retry] = {}
+        """The shards that `save` has refused, and that the writer tries again."""
+        self._promoted: set[SaveId] = set()
+        """The standby checkpoints whose write has begun; see `sharded.py`."""
+        self._final_saves: set[SaveId] = set()
+        """The checkpoints that end a round, and therefore keep their staging buffer."""
+        self._dead_writers: Counter[tuple[SaveId, int]] = Counter()
+        """How many writers have died with each shard."""
         self._reset()
 
     def _reset(self, carried: tuple[SaveId, ...] = ()) -> None:
@@ -179,6 +211,7 @@ class Trainer(SimRank):
         self._spills: tuple[int, ...] = ()
         self._writing = {key: tiers for key, tiers in self._writing.items() if key[0] in carried}
         self._staged &= self._writing.keys()
+        self._retries = {key: retry for key, retry in self._retries.items() if key in self._writing}
         self._slow_writer = self._slow_writer if self._writing else SlowWriter(self)
         self._last_save: SaveId | None = None
         """The checkpoint for which the script has passed `last=True`."""
@@ -356,12 +389,19 @@ class Trainer(SimRank):
             self.say(CanRescue(self.round))
         self.step = self.truth.step
         if self.rank == 0 and not self.truth.has_stated_risk:
-            self.truth.has_stated_risk = True
-            report = RiskReport(self.round, 0, protection=self._protection(), step_s=STEP_S)
+            self.truth.protection = self._protection()
+            report = RiskReport(self.round, 0, protection=self.truth.protection, step_s=STEP_S)
             self.attempt.controller.notices.append(report)
         if self._is_asked:
             self.say(Rescuable(self.round, self.step))
         self._wait(self._may_pass, self._in_function(self._save_if_due))
+
+    def report_risk(self) -> None:
+        """Report a change of the protection at once, as `risk_reporter.py` does."""
+        protection = self._protection()
+        if self.truth.has_stated_risk and protection != self.truth.protection and self.attempt.controller.up:
+            self.truth.protection = protection
+            self.attempt.controller.decide(RiskReport(self.round, 0, protection=protection, step_s=STEP_S))
 
     def _protection(self) -> Protection:
         if not self.training.marks_updates or self.truth.size == 1:
@@ -458,18 +498,30 @@ class Trainer(SimRank):
         settings = self.order.settings
         return [Tier.LOCAL] * bool(settings.non_persistent_local_ckpt_dir) + [Tier.DURABLE] * bool(settings.save)
 
+    @property
+    def _busy_buffers(self) -> int:
+        return sum(key not in self._retries or not self._has_local_copy(*key) for key in self._writing)
+
+    def _has_local_copy(self, save: SaveId, rank: int) -> bool:
+        return (save, rank, Tier.LOCAL) in self._written
+
     def _save(self, tiers: list[Tier], *, last: bool) -> None:
         save = self.attempt.begin_checkpoint(self, is_rescue=False)
         self._saved[save.step], self._last_save = tiers, save if last else None
+        self.training.disks.checkpoints[save].is_due |= Tier.DURABLE in tiers
         if self.dies_in_hand_over and self._left is None:
             self._die_in_hand_over(save, tiers)
             return
-        waits = last or self._is_requested or (self._stop_order is not None and save.step >= self._stop_order.step)
-        busy = len(self._writing)
+        ends_round = last or (self._stop_order is not None and save.step >= self._stop_order.step)
+        waits = ends_round or self._is_requested
+        if ends_round:
+            self._final_saves.add(save)
+        busy = self._busy_buffers
         if self.attempt.slow_write_s is not None:  # the first tier releases the buffer
             busy = sum(self._tiers[0] in left for left in self._writing.values())
         replaces = tiers == [Tier.DURABLE] and self._slow_writer.has_replaceable
         if save in self._cancelled or (busy >= BUFFERS and not waits and not replaces):
+            self.truth.skipped_steps.add(save.step)
             for tier in tiers:
                 self._report(save, self.rank, tier, GIVEN_UP if save in self._cancelled else SKIPPED + BUSY[0])
         else:
@@ -488,16 +540,46 @@ class Trainer(SimRank):
         self.clock.after(self.clock.chance.choice((0.01, 1.0, 30.0)), partial(self.agent.push, failures))
 
     def _write(self, save: SaveId, rank: int, tiers: list[Tier], *, is_periodic: bool = False) -> None:
-        seconds = 0.0
+        if not tiers:
+            return
+        self._writing.setdefault((save, rank), []).extend(tiers)
+        if Tier.DURABLE in tiers:
+            self._retries.pop((save, rank), None)
+        self._start(save, rank, tiers, is_periodic=is_periodic)
+        self.attempt.began_write(self, save)
+
+    def _start(self, save: SaveId, rank: int, tiers: list[Tier], *, after_s: float = 0.0, is_periodic: bool) -> None:
+        seconds, number = after_s, self._numbers.setdefault((save, rank), 0)
+
+        def end(tier: Tier) -> None:
+            if self._numbers[save, rank] == number:
+                self.end_write(save, rank, tier)
+
         for tier in tiers:
-            self._writing.setdefault((save, rank), []).append(tier)
+            if tier is Tier.DURABLE and self._retries and self._supersedes(save, rank):
+                self.clock.after(seconds, partial(self._give_up_retries, save))
             if tier is Tier.DURABLE and (slow_s := self.attempt.slow_write_s) is not None:
                 needs_s = 0.001 + slow_s * self.clock.chance.uniform(0.7, 1.0)
                 writer = SlowWriter(self) if self._is_rescuing else self._slow_writer  # a rescue bypasses the queue
-                self.clock.after(seconds, partial(writer.add, Shard(save, rank, self.clock.now, needs_s, is_periodic)))
+                shard = Shard(save, rank, self.clock.now, needs_s, is_periodic, number)
+                self.clock.after(seconds, partial(writer.add, shard))
                 continue
             seconds += self.clock.chance.uniform(0.01, 0.1 if tier is Tier.LOCAL else self.attempt.write_s)
-            self.clock.after(seconds, partial(self.end_write, save, rank, tier))
+            self.clock.after(seconds, partial(end, tier))
+
+    def is_current(self, save: SaveId, rank: int, number: int) -> bool:
+        """Whether a durable write that has begun with that `number` is still under way."""
+        return self._numbers[save, rank] == number and self.is_writing(save, rank)
+
+    def held_shards(self) -> set[tuple[SaveId, int]]:
+        """Return the shards of which this rank's writer has written or is writing any tier."""
+        writing = {key for key, tiers in self._writing.items() if any(self.is_writing(*key, tier) for tier in tiers)}
+        return writing | {(save, rank) for save, rank, _ in self._written if self.attempt.has_shard(save, rank)}
+
+    @property
+    def is_storing(self) -> bool:
+        """Whether a write to `save` is queued, runs, or awaits its next try."""
+        return any(self.is_writing(save, rank) for save, rank in self._writing)
 
     def is_writing(self, save: SaveId, rank: int, tier: Tier = Tier.DURABLE) -> bool:
         is_kept = (save, rank) in self._staged and self.agent.alive and _is_wanted(save, self.agent.machine.directive)
@@ -506,16 +588,70 @@ class Trainer(SimRank):
     def end_write(self, save: SaveId, rank: int, tier: Tier, error: str = "", **times: float) -> None:
         if not self.is_writing(save, rank, tier):
             return
+        if not error:
+            error = self.attempt.write(save, rank, tier, self.agent.node)
+            if tier is Tier.DURABLE and self._tries_again(save, rank, error):
+                return
         left = self._writing[save, rank]
         left.remove(tier)
         if not left:
             del self._writing[save, rank]
-        error = error or self.attempt.write(save, rank, tier, self.agent.node)
+        if tier is Tier.DURABLE:
+            self._retries.pop((save, rank), None)
         if not error:
             self._written.add((save, rank, tier))
         if not error or (save, rank, tier) not in self._streamed:  # a streamed rescue only logs errors
             self._report(save, rank, tier, error, **times)
         self._wake()
+
+    def _tries_again(self, save: SaveId, rank: int, error: str) -> bool:
+        """Schedule another try of a refused durable write, unless its deadline is near or a newer one is waiting."""
+        if error not in TRANSIENT or (save, rank, Tier.DURABLE) in self._streamed:
+            return False
+        if any(key[0] > save and self._supersedes(*key) and self.is_writing(*key) for key in self._writing):
+            return False
+        now = self.clock.now
+        max_tries = TENTATIVE_TRIES if self._stop_order is not None and self._stop_order.tentative else 0
+        retry = self._retries.setdefault((save, rank), Retry(now, now + self.order.settings.save_timeout, max_tries))
+        retry.error = error
+        pause_s = retry.writers_pause_s(now)
+        if pause_s is not None:
+            self.clock.say(self, f"retries {save!r} in {pause_s:.1f} s")
+            self._numbers[save, rank] += 1
+            self._start(save, rank, [Tier.DURABLE], after_s=pause_s, is_periodic=False)
+        return pause_s is not None
+
+    def _supersedes(self, save: SaveId, rank: int) -> bool:
+        """Whether a shard makes the writer give up older ones. It never sees those that the rank streams."""
+        return (save, rank, Tier.DURABLE) not in self._streamed and save not in self._promoted
+
+    def _give_up_retries(self, successor: SaveId) -> None:
+        for (save, rank), retry in list(self._retries.items()):
+            if save < successor:
+                self._numbers[save, rank] += 1
+                self.end_write(save, rank, Tier.DURABLE, retry.error)
+
+    def lose_writer(self) -> None:
+        """Kill the writer process. A live rank gives each shard that it still has to the next one."""
+        self.clock.say("INCIDENT", f"the writer of {self} dies")
+        for (save, rank), left in list(self._writing.items()):
+            tiers = [each for each in left if self.is_writing(save, rank, each)]
+            if not tiers or any((save, rank, tier) in self._streamed for tier in tiers):
+                continue
+            self.attempt.covers("dead writer")
+            self._numbers[save, rank] += 1
+            self._retries.pop((save, rank), None)
+            is_on_disk = self._has_local_copy(save, rank)
+            self._dead_writers[save, rank] += 1
+            has_buffer = not is_on_disk or save in self._final_saves
+            if self.alive and has_buffer and self._dead_writers[save, rank] < MAX_WRITERS:
+                self.attempt.covers("second writer")
+                self._start(save, rank, tiers, after_s=WRITER_START_S, is_periodic=False)
+                continue
+            if not is_on_disk:
+                self.attempt.died_with_writer.add(save)
+            for tier in tiers:
+                self.end_write(save, rank, tier, WRITER_DIED if self.alive else GIVEN_UP)
 
     def _report(self, save: SaveId, rank: int, tier: Tier, error: str, **times: float) -> None:
         event, node = SaveEvent.FAILED if error else SaveEvent.WRITTEN, self.agent.node if tier is Tier.LOCAL else ""
@@ -528,6 +664,7 @@ class Trainer(SimRank):
     def _drop(self, order: CancelSaves) -> None:
         self._cancelled.update(order.saves)
         for save in order.saves:
+            self._retries.pop((save, self.rank), None)
             for tier in self._writing.pop((save, self.rank), ()):
                 self._report(save, self.rank, tier, GIVEN_UP)
 
@@ -537,7 +674,7 @@ class Trainer(SimRank):
         come_back = partial(super()._come_back, fault)
         if self.attempt.carries_writes:
             self._offer_shards(with_standby=fault is None)
-        elif self.attempt.slow_write_s is not None or self._has_backlog:
+        else:
             staged = ((save, tier) for (save, _), tiers in self._writing.items() for tier in tiers)
             self.say(SaveReports(tuple(SaveReport(save, SaveEvent.PROGRESS, tier, self.rank) for save, tier in staged)))
         if not self.training.marks_updates or self.step < 0:
@@ -609,22 +746,11 @@ class Trainer(SimRank):
             self.is_retired = self.attempt.spends_processes
         if self.attempt.carries_writes and self.alive and self.agent.alive and self.round != NO_ROUND:
             self._offer_shards(with_standby=self.place is Place.INSIDE and self._left is None)
-        elif self.alive and self.agent.alive and self._has_backlog:
+        elif self.alive and self.agent.alive:
             for (save, rank), tiers in self._writing.items():
                 for tier in tiers:
                     self._report(save, rank, tier, GIVEN_UP)  # as the agent's `StagedShards.give_up` does
         super().die(code)
-
-    @property
-    def _has_backlog(self) -> bool:
-        """Whether a fast writer has two durable checkpoints to write, so that a fault may lose more than two intervals.
-
-        A real rank or its agent reports every unwritten shard after a fault. The simulation omits those reports
-        for fast writes, unless the controller needs them to explain the loss.
-        """
-        if self.attempt.slow_write_s is not None or self._is_rescuing:
-            return False
-        return sum(Tier.DURABLE in tiers for tiers in self._writing.values()) > 1
 
     def _offer_shards(self, *, with_standby: bool) -> None:
         is_unsaved = self.step == self.truth.step and self.step not in self._saved and not self._is_rescuing

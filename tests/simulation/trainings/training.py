@@ -55,6 +55,7 @@ class Training:
     quarantined: the checkpoints that a job has quarantined.
     left_behind: those of them whose fallback was stopped by request, and is continued by the next attempt.
     branch: the number of rollbacks that the user has asked for.
+    base_step: the step of the latest one.
     rolled_back_to: the step of an operator's rollback since the last `ckpt_step`; infinite if later jobs may ignore it.
     has_ended: the latest attempt has ended without asking for a requeue.
     furthest_step, furthest_save: the highest step that was reached, and saved, since the user last submitted the job.
@@ -73,6 +74,7 @@ class Training:
     quarantined: set[SaveId] = field(default_factory=set)
     left_behind: set[SaveId] = field(default_factory=set)
     branch: int = 0
+    base_step: int = 0
     rolled_back_to: float | None = None
     past: AttemptCarryover = field(default_factory=AttemptCarryover)
     has_ended: bool = False
@@ -88,6 +90,10 @@ class Training:
 
     def owns(self, checkpoint: Checkpoint) -> bool:
         return checkpoint.training == self.name or checkpoint.save in self.inherited
+
+    def continues(self, checkpoint: Checkpoint) -> bool:
+        """Whether no rollback has abandoned the checkpoint."""
+        return checkpoint.branch == self.branch or checkpoint.step <= self.base_step
 
     def stored(self) -> list[Checkpoint]:
         """Return the committed checkpoints, or the complete local ones of a training without `save`."""

@@ -75,7 +75,25 @@ def written_ranks(job: JobState, key: WriteKey) -> set[int]:
 def is_unsettled(job: JobState, key: WriteKey) -> bool:
     """Whether it is not known yet if a dead rank's shard will be written, or the checkpoint is still being deleted."""
     write = job.round.transfers.writes.get(key)
-    return (write is not None and bool(write.unconfirmed)) or retention.is_being_deleted(job, *key)
+    if write is not None and (write.unconfirmed or _may_be_refused(job, key)):
+        return True
+    return retention.is_being_deleted(job, *key)
+
+
+def _may_be_refused(job: JobState, key: WriteKey) -> bool:
+    """Whether a local disk has yet to accept the shard of a dead rank, for which a replica could still stand in.
+
+    A full or read-only disk refuses the first byte, so the replica need not stay for the whole write.
+    """
+    save, tier = key
+    if tier is not Tier.LOCAL:
+        return False
+    offers = job.round.rescue.offers
+    shards = job.round.transfers.writes[key].shards
+    unbegun = {rank for rank in staged_ranks(job, key) - offers.keys() if not shards[rank].nbytes}
+    if not unbegun:
+        return False
+    return any(rank in unbegun and step == save.step for offer in offers.values() for rank, step in offer.backups)
 
 
 def can_be_carried(job: JobState, key: WriteKey) -> bool:

@@ -4,6 +4,7 @@ Each reason needs evidence in the job's state. A loss without any is UNEXPLAINED
 """
 
 from collections.abc import Sequence
+from math import inf
 from typing import NamedTuple
 
 from msgspec.structs import replace
@@ -36,6 +37,7 @@ _CUT_SHORT = Explanation(LossReason.ABRUPT_END, "the job ended before its ranks 
 _LATE = Explanation(LossReason.LATE_CHECKPOINT, "a checkpoint was skipped, or took longer than the earlier ones")
 _TOO_COSTLY = Explanation(LossReason.TOO_COSTLY, "saving those steps would have taken longer than repeating them")
 _FURTHER_NODE = Explanation(LossReason.SECOND_FAULT, "a node was lost before the job had recovered from another fault")
+_DEAD_WRITER = Explanation(LossReason.SECOND_FAULT, "a writer process ended before it had saved the standby checkpoint")
 _UNEXPLAINED = Explanation(LossReason.UNEXPLAINED, "of an unknown cause; please report this with perdure.jsonl")
 
 
@@ -61,7 +63,7 @@ def of_round(job: JobState, setback: Setback, sources: Sequence[WorkAtRisk]) -> 
     nodes = lost_nodes(job, round)
     if doubt := _doubt(job):
         return Explanation(LossReason.SUSPECT_STATE, doubt)
-    if explanation := _unusable_checkpoint(job, setback.kept_step):
+    if explanation := _unusable_checkpoint(job, setback.kept_step, up_to=setback.finished_step):
         return explanation
     if len(nodes) == len(round.ranks_on):
         return of_kill(sources)
@@ -103,8 +105,9 @@ def _doubt(job: JobState) -> str | None:
     return job.round.standbys.objection or trust.failed_health_check(job)
 
 
-def _unusable_checkpoint(job: JobState, kept_step: int) -> Explanation | None:
-    later = [each for each in job.saves.records.values() if each.step > kept_step and each.function == job.completed]
+def _unusable_checkpoint(job: JobState, kept_step: int, *, up_to: float = inf) -> Explanation | None:
+    own = (each for each in job.saves.records.values() if each.function == job.completed)
+    later = [each for each in own if kept_step < each.step <= up_to]
     for record in later:
         if any(on_tier.bad or on_tier.bad_shards for on_tier in record.on.values()):
             return Explanation(LossReason.DAMAGED_CHECKPOINT, f"the checkpoint of step {record.step} is damaged")
@@ -155,6 +158,9 @@ def _stale_checkpoint(job: JobState, setback: Setback, work: WorkAtRisk) -> Expl
     for tally in job.saves.tallies.values():
         if (tally.missing_last_step or 0) > setback.kept_step:
             return _LATE
+    standbys = (job.saves.records.get(save) for save in job.round.standbys.ranks if save.step > setback.kept_step)
+    if any(on_tier.failed for record in standbys if record is not None for on_tier in record.on.values()):
+        return _DEAD_WRITER
     return _UNEXPLAINED
 
 

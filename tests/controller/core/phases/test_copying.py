@@ -76,6 +76,16 @@ def test_a_failed_copy_is_repeated_with_the_newest_checkpoint():
     assert Mentions("step 20", "EACCES") in job.logged("catch_up")
 
 
+def test_an_older_checkpoint_is_copied_if_the_due_one_has_failed_on_both_tiers():
+    job = trained()
+    only_local(job, 19)
+    for tier in (LOCAL, DURABLE):
+        for rank, node in enumerate(job.nodes.values()):
+            where = node if tier is LOCAL else ""
+            job.report_saves(f"n{rank}", job.save_report(job.save(20), SaveEvent.FAILED, tier, rank, where, why="full"))
+    assert (copies(job, "n0"), copies(job, "n1")) == ([(19, 0)], [(19, 1)])
+
+
 def test_a_copy_gives_way_to_a_newer_write_and_its_late_files_are_deleted():
     job = missed(trained())
     (late,) = job.orders("n1").copy

@@ -267,6 +267,14 @@ def test_unfinished_checkpoints_of_an_earlier_job_are_deleted() -> None:
     assert [order.save for order in core.orders("n0").prune] == [left]
 
 
+def test_a_late_shard_beside_its_committed_checkpoint_deletes_nothing() -> None:
+    core = SavingHarness(wall=7)
+    save = SaveId(100, 6, 2)
+    core.stock["n0"] = [core.save_report(save, event, DURABLE) for event in (SaveEvent.COMMITTED, SaveEvent.COMMIT_FAILED)]
+    core.open()
+    assert core.orders("n0").prune == ()
+
+
 def whole(core: SavingHarness, step: int, attempt_id: int = 6) -> list[SaveReport]:
     """Return the inventory of a complete checkpoint whose job was killed before committing it."""
     save = SaveId(step, attempt_id, 2)

@@ -21,7 +21,7 @@ from perdure.protocol.run_files.versions import encode_readable
 from perdure.protocol.settings import Settings
 
 from ...clockwork import Clockwork
-from ..rules import require
+from ..verdicts import require
 from .attempt import Attempt
 from .catalogue import BUGS, INCIDENTS, Bug, Incident, draw
 from .cluster import ALLOCATION_SIZE, WORLD_SIZE, Node, Scheduler

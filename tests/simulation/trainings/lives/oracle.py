@@ -10,7 +10,7 @@ from perdure.controller.core.state import wording
 from perdure.controller.core.state.commands import Log
 from perdure.protocol.exit_codes import ExitCode
 
-from ..rules import require
+from ..verdicts import require
 from .catalogue import Incident
 from .cluster import WORLD_SIZE, Node
 

@@ -16,7 +16,7 @@ from perdure.controller.core.state.budget import Budget
 from perdure.controller.core.state.retries import Retries
 from perdure.protocol.exit_codes import ExitCode
 
-from ..rules import Violation
+from ..verdicts import Violation
 from .catalogue import BUGS, INCIDENTS, draw
 from .life import HOUR_S, Life
 from .oracle import LIKE_BUGS, Rule

@@ -96,6 +96,17 @@ def test_a_write_that_ends_soon_after_the_fault_explains_a_late_standby_checkpoi
     assert losses(core) == [(10, 3, "late_checkpoint")]
 
 
+def test_the_death_of_a_dead_ranks_writer_is_a_second_fault():
+    core = training()
+    core.fault("n1/0", step=250)
+    for rank in range(core.state.round.size):
+        event = SaveEvent.FAILED if rank == 1 else SaveEvent.WRITTEN
+        shard = core.save_report(core.save(249), event, Tier.DURABLE, rank, is_standby=True)
+        core.report_saves(f"n{rank}", msgspec.structs.replace(shard, failure=ShardFailure.GIVEN_UP))
+    core.settle()
+    assert losses(core) == [(50, 3, "second_fault")]
+
+
 def test_a_failed_check_makes_the_state_suspect():
     core = training()
     core.again(error="ValuesDiffer", step=250)
