@@ -16,10 +16,17 @@ from . import torchrun_options
 from .framework_option import RankCommand, attached
 
 
-def digest_of_command(args: argparse.Namespace) -> str:
-    """Identify the program and its arguments, as the user has given them."""
-    given = (args.program, args.module, args.no_python, args.run_path, args.framework, args.plain)
-    return hashlib.sha256(os.fsencode(repr(given))).hexdigest()[:16]
+def describe_command(args: argparse.Namespace) -> str:
+    """Describe the program and its arguments as the user has given them, before any launcher's options are applied."""
+    # In another working directory, the same words name another program.
+    words = [os.path.abspath(word) if word.endswith((".py", ".sh")) else word for word in args.program]
+    module_root = os.getcwd() if args.module or "-m" in words else ""
+    return repr((words, module_root, args.no_python, args.run_path, args.framework, args.plain))
+
+
+def digest_of(command: str, save: str | None) -> str:
+    """Identify a launch. With another `save`, the same command begins another training."""
+    return hashlib.sha256(os.fsencode(repr((command, save)))).hexdigest()[:16]
 
 
 def find(run_dir: Path, digest: str) -> Launch | None:

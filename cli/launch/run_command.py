@@ -72,7 +72,7 @@ def main(args: argparse.Namespace) -> int:
     try:
         joining.export_keys(args, os.environ)
         export_job_name(args.job, os.environ)
-        command_digest = kept_launch.digest_of_command(args)
+        given_command = kept_launch.describe_command(args)
         replacement, notes = front_ends.apply(args, os.environ)
         notes += torchrun_options.apply(args, os.environ)
         command = replacement or torchrun_options.command_of(args, os.environ)
@@ -88,6 +88,7 @@ def main(args: argparse.Namespace) -> int:
         gpus = torchrun_options.visible_gpus(os.environ, os.listdir("/dev"))
         launch = nested_launchers.Launch(args.own_words, args.nproc, place.agents, gpus, args.framework)
         nested_launchers.check(command, launch, os.environ)
+        command_digest = kept_launch.digest_of(given_command, settings.save)
         earlier = kept_launch.find(run_dir, command_digest) if settings.keep_code else None
         if earlier is not None:
             rank_command = kept_launch.repeat(earlier, command, os.environ)

@@ -217,7 +217,9 @@ class Restart:
         conditions = {
             Exemption.FURTHER_FAULT: not kinds <= STANDBY_SURVIVES,
             Exemption.SUSPECT_STATE: is_repeated and kinds & {Kind.RAISE, Kind.HANG, Kind.GPU_ERROR},
-            Exemption.SLOW_WRITE: any(self.before.entered < each.at < self.until for each in self.history.costly_writes),
+            Exemption.SLOW_WRITE: any(
+                self.before.entered < each.at < self.until for each in self.history.costly_writes
+            ),
         }
         if step is None or is_exempt(conditions):
             return []

@@ -21,7 +21,7 @@ from ....protocol.host.text import counted
 from ....protocol.log_events.checkpoints import CatchUpEvent, FinalCopyEvent
 from ....protocol.progress import is_log_due
 from ..policies.stops import stop_deadline
-from ..saves import orders, retention
+from ..saves import last_step, orders, retention
 from ..saves.after_fault import write_policy
 from ..saves.safety import Loss, safe_step
 from ..saves.tiers import copy_choice, durable_copy
@@ -161,7 +161,7 @@ def _begin_final_copy(job: JobState) -> bool:
         job.arm(Timer.STOP, job.settings.termination_grace_time + STOP_GRACE_S)
     # The agents exit with the code of their next directive.
     if job.code == ExitCode.COMPLETED and not orders.is_committing(job):
-        code, reason = outcomes.checked_end(job, job.reason)
+        code, reason = last_step.checked_end(job, job.reason)
         if code:
             job.override_end(code, reason)
     job.touch_all()

@@ -10,7 +10,7 @@ from ..agents import sizing
 from ..policies.diagnosis import learned_limits
 from ..policies.retries import optional_parts
 from ..policies.stops import stop_cause
-from ..saves import orders, safety
+from ..saves import last_step, orders, safety
 from ..saves.after_fault import carried_writes
 from ..saves.risk import lost_work
 from ..saves.tiers import shard_replication
@@ -46,7 +46,7 @@ def finish_when_stopped(job: JobState) -> bool:
     stop_cause.stop_waiting(job)
     # The last commit may have failed since the exit code was chosen.
     if job.code == ExitCode.COMPLETED:
-        code, reason = outcomes.checked_end(job, job.reason)
+        code, reason = last_step.checked_end(job, job.reason)
         if code:
             job.override_end(code, reason)
     missed_saves.log_final_summary(job)

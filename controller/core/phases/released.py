@@ -9,11 +9,11 @@ from ....protocol.log_events.checkpoints import LastCommitLateEvent
 from ....protocol.messages.controller_agent import SlotPhase
 from ..policies.requests import directory_move
 from ..policies.stops import stopping
-from ..saves import orders
+from ..saves import last_step, orders
 from ..saves.after_fault import write_policy
 from ..saves.ownership import launches
 from ..saves.tiers import shard_replication
-from ..saves.tracking import missed_saves, outcomes
+from ..saves.tracking import missed_saves
 from ..state import wording
 from ..state.job_state import JobState
 from ..state.phase import JobPhase, Timer
@@ -50,7 +50,7 @@ def end_when_all_exited(job: JobState) -> bool:
         job.completes_training = True
     if launches.has_run_no_step(job):
         reason += f", but no step ran: the training had already ended at step {job.script.phase.step}"
-    return job.end(*outcomes.checked_end(job, reason))
+    return job.end(*last_step.checked_end(job, reason))
 
 
 def _was_cut_off(job: JobState, record: SlotRecord) -> bool:

@@ -1,4 +1,4 @@
-"""The data that shows whether a job's work is stored; see `saves/outcomes.py` and `phases/tentative_restart.py`."""
+"""The data that shows whether a job's work is stored; see `saves/last_step.py` and `phases/tentative_restart.py`."""
 
 import msgspec
 

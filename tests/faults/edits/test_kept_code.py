@@ -173,6 +173,19 @@ def test_a_requeue_keeps_the_code_and_a_launch_after_a_stop_takes_the_edit(launc
     assert len(os.listdir(job.run_dir / "editions")) == 1
 
 
+def test_after_a_preemption_a_launch_with_another_save_takes_the_edit(launch, code, tmp_path):
+    options = {"head": SCRIPT, "nproc": 1, "command": ("train.py",), "run_dir": tmp_path / "run"}
+    job = launch(UNMODIFIED, env=code.env | {"PERDURE_SAVE": str(tmp_path / "first")}, **options)
+    job.wait_round(0)
+    code.set_weight(22)
+    job.signal_agent(signal.SIGUSR1)
+    assert job.wait_end() == 75
+    job.env["PERDURE_SAVE"] = str(tmp_path / "second")
+    job.start()
+    assert job.wait_for(lambda: job.events("entered")[1:], "the next launch")[0].more["weight"] == 22
+    assert job.finish() == 0
+
+
 def test_a_reload_takes_the_edit_and_goes_back_if_that_fails(launch, code, tmp_path):
     job = launch(LOOP, nproc=1, env=code.env, save=tmp_path / "save", async_save=False)
     job.wait_round(0)

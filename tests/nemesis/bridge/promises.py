@@ -110,7 +110,9 @@ def _stated_risks(history: History) -> Iterator[Violation]:
                 continue
             if not is_exempt(_unknowns(history, training, actions, round.entered)):
                 risk = f"after step {stated.step}, the status had stated {steps} steps for a {fault}"
-                yield Violation(round.entered, "stated risk", f"round {round.name} resumes from {round.resumed_step}; {risk}")
+                yield Violation(
+                    round.entered, "stated risk", f"round {round.name} resumes from {round.resumed_step}; {risk}"
+                )
 
 
 def _unknowns(history: History, training: Training, actions: list[Action], until: float) -> dict[Exemption, object]:
@@ -119,7 +121,8 @@ def _unknowns(history: History, training: Training, actions: list[Action], until
     so_far = [action.kind for action in history.during(training.start, until)]
     blows = [kind for kind in kinds if kind not in {Kind.KILL_SPARE, Kind.KILL_FORK_SERVER, *FROZEN_WRITERS, *OUTAGES}]
     return {
-        Exemption.SUSPECT_STATE: Kind.FAULTY_GPU in so_far or (DOUBTS & set(kinds) and sum(kind in DOUBTS for kind in so_far) > 1),
+        Exemption.SUSPECT_STATE: Kind.FAULTY_GPU in so_far
+        or (DOUBTS & set(kinds) and sum(kind in DOUBTS for kind in so_far) > 1),
         Exemption.FURTHER_FAULT: len(blows) > 1,
         Exemption.OUTAGE: OUTAGES.intersection(kinds),
         Exemption.SLOW_WRITE: FROZEN_WRITERS.intersection(kinds),

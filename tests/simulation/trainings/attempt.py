@@ -9,7 +9,6 @@ from perdure.controller.core.state.commands import Answer, Command, Finished, Lo
 from perdure.controller.core.state.roster import SlotStatus
 from perdure.protocol.checkpoints import SaveId, Tier
 from perdure.protocol.control.operator_request import Action
-from perdure.protocol.exit_codes import ExitCode
 from perdure.protocol.host.signals import REPEAT_WINDOW_S
 from perdure.protocol.messages.agent_rank import Enter
 from perdure.protocol.names import Slot

@@ -76,7 +76,9 @@ def _safe_step(attempt: Attempt, nodes: set[str]) -> int:
 def _staged_step(attempt: Attempt) -> int:
     """Return the newest step of which all ranks have left a shard with their writers, or have written it."""
     staged = Counter(save for save, _ in {shard for rank in attempt.trainers for shard in rank.held_shards()})
-    whole = [save.step for save, count in staged.items() if count == attempt.training.disks.checkpoints[save].world_size]
+    whole = [
+        save.step for save, count in staged.items() if count == attempt.training.disks.checkpoints[save].world_size
+    ]
     return max(whole, default=0)
 
 
@@ -169,7 +171,9 @@ def _has_cause(reason: LossReason, since: list[tuple[Attempt, TrueRound]], lost:
         case LossReason.LATE_CHECKPOINT:
             return is_slow or was_refused
         case LossReason.TOO_COSTLY:
-            has_waited = any(each.write_s >= COSTLY_WRITE_S or "death in a hand-over" in each.covered for each in attempts)
+            has_waited = any(
+                each.write_s >= COSTLY_WRITE_S or "death in a hand-over" in each.covered for each in attempts
+            )
             return is_slow or was_refused or has_waited
         case LossReason.ABRUPT_END:
             return has_lost_node or any(attempt.stop_codes for attempt in attempts)

@@ -21,7 +21,17 @@ from perdure.protocol import training
 from perdure.protocol.checkpoints import Tier
 
 from .moves import FAULTS_DURING_MOVES
-from .scenario import DYING_WRITER_SEEDS, SLOW_SEEDS, MOVE_SEEDS, OPERATED_SEEDS, PAIRS, SEARCHING_SEEDS, SHARDED_SEEDS, SPENT_SEEDS, Scenario
+from .scenario import (
+    DYING_WRITER_SEEDS,
+    MOVE_SEEDS,
+    OPERATED_SEEDS,
+    PAIRS,
+    SEARCHING_SEEDS,
+    SHARDED_SEEDS,
+    SLOW_SEEDS,
+    SPENT_SEEDS,
+    Scenario,
+)
 from .sharded import SECOND_FAULTS
 from .verdicts import Rule, Violation
 

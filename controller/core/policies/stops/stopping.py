@@ -25,7 +25,7 @@ from .....protocol.host.signals import REPEAT_WINDOW_S
 from .....protocol.log_events.job import StopLateEvent, StopStepEvent, StopWaitsEvent
 from .....protocol.messages.controller_agent import SlotPhase
 from ...agents import links
-from ...saves import orders
+from ...saves import last_step, orders
 from ...saves.after_fault import carried_writes, costs, write_policy
 from ...saves.tiers import shard_replication
 from ...saves.tracking import lead_time, missed_saves, outcomes, progress
@@ -139,7 +139,7 @@ def end(job: JobState) -> bool:
     links.limit_wait(job, job.settings.termination_grace_time)
     is_storing = orders.is_committing(job) or bool(job.saves.carried)
     if code == ExitCode.COMPLETED and not is_storing:  # otherwise `ending.py` checks after the commit
-        code, reason = outcomes.checked_end(job, reason)
+        code, reason = last_step.checked_end(job, reason)
     ended = job.end(code, reason, level="error" if code == ExitCode.NOT_STORED else ASKED)
     if ended and job.saves.carried:
         job.arm(Timer.STOP, max(job.stop.until - job.now, 0.0))

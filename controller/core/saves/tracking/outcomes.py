@@ -1,25 +1,21 @@
-"""Tracks whether the job's work is stored, so that exit code 0 can be trusted.
+"""Tracks which checkpoints of each resilient function are required, have failed, and are stored.
 
 Rules:
 1. A checkpoint is *stored* once it is committed. In a job without a durable tier, a complete local checkpoint counts.
 2. A failure stands, across rounds, until that checkpoint or a newer one is stored. A checkpoint that a fault has
    interrupted, that `on_busy=skip` has left out, or that a newer one has replaced, has not failed.
 3. The checkpoint of `last=True` is required. So is that of a stop, unless the trainer may save without a report.
-4. With a failure or without a required checkpoint, the job ends with NOT_STORED. That code replaces only 0.
-   Neither counts if any round or attempt has stored that step (`safety.py`).
+
+`saves/last_step.py` derives the exit code from these outcomes.
 """
 
 from .....protocol.checkpoints import SaveEvent, SaveId, SaveReport, ShardFailure, Tier
-from .....protocol.exit_codes import ExitCode
 from .....protocol.log_events.checkpoints import DropInSavedEvent, SaveFailedEvent
 from .....protocol.messages.controller_agent import SlotPhase
-from ...state.durable_copy import CopyPhase
 from ...state.job_state import JobState
-from ...state.phase import JobPhase
 from ...state.roster import ALIVE, SlotRecord
 from ...state.storage import NO_SAVE, RoundAndStep, SaveOutcomes
 from ..safety import Loss, safe_step
-from ..tiers import copy_choice
 
 
 def storing_tier(job: JobState) -> Tier:
@@ -104,7 +100,7 @@ def note_returned(job: JobState) -> None:
     step = job.round.highest_step()
     every = job.settings.exit_interval
     if every is not None and step % every == 0:
-        _require_stop(job, step)
+        require_stop(job, step)
 
 
 def error_of(job: JobState, step: int) -> str | None:
@@ -141,16 +137,10 @@ def may_be_writing(job: JobState) -> bool:
 
     A checkpoint is unknown until a shard is written, so any step after the last known outcome may have one.
     """
-    return uses_checkpointer(job) and job.roster.has_any(_is_beyond, _last_settled(job))
+    return uses_checkpointer(job) and job.roster.has_any(_is_beyond, last_settled(job))
 
 
-def _may_have_died_writing(job: JobState) -> bool:
-    """Like `may_be_writing`, for ranks whose processes have failed after the function."""
-    failed = (record.state for record in job.late_codes if record.rank is not None)
-    return uses_checkpointer(job) and any((state.round, state.step) > _last_settled(job) for state in failed)
-
-
-def _last_settled(job: JobState) -> RoundAndStep:
+def last_settled(job: JobState) -> RoundAndStep:
     """Return the last checkpoint with a known outcome, or NO_SAVE if a later one has begun."""
     outcomes = current(job)
     settled = max(outcomes.stored, outcomes.failed, outcomes.skipped)
@@ -165,44 +155,14 @@ def _is_beyond(record: SlotRecord, save: RoundAndStep) -> bool:
     return has_returned and record.standing in ALIVE and (state.round, state.step) > save
 
 
-def _require_stop(job: JobState, step: int) -> None:
+def require_stop(job: JobState, step: int) -> None:
+    """Require the checkpoint of a stop after `step`, unless the trainer may save it without a report."""
     outcomes = current(job)
     round = job.round
     may_have_its_own = job.settings.save is None and not round.to_return
     is_expected = (uses_checkpointer(job) and not may_have_its_own) or job.script.own_saves_round == round.index
     if step > 0 and is_expected:
         outcomes.required = max(outcomes.required, (round.index, step))
-
-
-def _conclude(job: JobState) -> None:
-    """Account for the checkpoints of the last round, now that the job waits for none of them."""
-    outcomes = current(job)
-    round = job.round
-    if round.index < job.training.first_round:
-        return  # a rollback has abandoned the round's steps
-    is_cut_short = round.to_return or round.has_any_left()
-    may_lack_last = job.phase is JobPhase.RELEASED and (may_be_writing(job) or _may_have_died_writing(job))
-    if job.stop.request is not None and (is_cut_short or may_lack_last):
-        resumed = round.resumed_step or 0
-        pinged = [record.state.step for record in round.assignments.values() if record.state.round == round.index]
-        pinged += [report.fault.step for report in round.faults.reports.values()]  # of processes that are replaced
-        reached = max(resumed, round.checkpoints.saved_step, *pinged)  # if no step was agreed, as between rounds
-        if round.rescue.step > 0:
-            _require_stop(job, round.rescue.step)
-        elif job.stop.step > 0:
-            is_reached = round.has_any_left() or reached >= job.stop.step  # a rank may have failed in that step
-            _require_stop(job, job.stop.step if is_reached else job.stop.step - 1)
-        else:
-            _require_stop(job, reached)
-    begun_round, begun_step = outcomes.begun
-    is_unfinished = outcomes.begun != outcomes.skipped and outcomes.begun > outcomes.stored
-    if not round.to_return and begun_round == round.index and is_unfinished:
-        note_failed(job, job.save_id(begun_step), "it was unfinished when the job ended")
-    # An earlier round or attempt may have stored the step. A lower one than the round's first belongs to other work.
-    stored_step = newest_stored_step(job)
-    _, wanted_step = max(outcomes.required, outcomes.failed)
-    if (round.resumed_step or 0) <= wanted_step <= stored_step:
-        note_stored(job, job.save_id(wanted_step))
 
 
 def unstored(job: JobState) -> str | None:
@@ -215,17 +175,3 @@ def unstored(job: JobState) -> str | None:
         if outcomes.failure:  # another function's checkpoints do not contain this one's work
             return outcomes.failure
     return None
-
-
-def checked_end(job: JobState, reason: str) -> tuple[int, str]:
-    """Return the exit code and reason of a job that would end with code 0 for `reason`.
-
-    The code stays 0 while a copy may yet store the work. The job checks again before it dismisses its agents.
-    """
-    if job.copy.is_active or (job.copy.phase is CopyPhase.IDLE and copy_choice.choose(job) is not None):
-        return ExitCode.COMPLETED, reason
-    _conclude(job)
-    if job.settings.require_stored and (why := unstored(job)):
-        early_end = "" if job.completes_training else f" ({reason})"
-        return ExitCode.NOT_STORED, f"the work is not stored{early_end}: {why}"
-    return ExitCode.COMPLETED, reason

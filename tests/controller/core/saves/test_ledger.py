@@ -270,7 +270,9 @@ def test_unfinished_checkpoints_of_an_earlier_job_are_deleted() -> None:
 def test_a_late_shard_beside_its_committed_checkpoint_deletes_nothing() -> None:
     core = SavingHarness(wall=7)
     save = SaveId(100, 6, 2)
-    core.stock["n0"] = [core.save_report(save, event, DURABLE) for event in (SaveEvent.COMMITTED, SaveEvent.COMMIT_FAILED)]
+    core.stock["n0"] = [
+        core.save_report(save, event, DURABLE) for event in (SaveEvent.COMMITTED, SaveEvent.COMMIT_FAILED)
+    ]
     core.open()
     assert core.orders("n0").prune == ()
 

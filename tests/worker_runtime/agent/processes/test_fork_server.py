@@ -156,12 +156,14 @@ def test_only_this_interpreter_with_a_script_or_module_is_forked(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (tmp_path / "a.py").touch()
+    (tmp_path / "directory.py").mkdir()
     other = tmp_path / "python3"
     other.symlink_to(sys.executable)
     cwd = str(tmp_path)
     monkeypatch.setenv("PATH", os.path.dirname(sys.executable) + ":/usr/bin:/bin")
     for command in ([sys.executable, "a.py"], ["python", "-u", "a.py", "-c"], ["python3", "-m", "json.tool", "-u"]):
         assert target_of(command, cwd) is not None
+    assert target_of(["python", "deleted.py"], cwd) is not None, "the job may have kept it"
     for line in (
         "",
         "bash a.py",
@@ -170,7 +172,7 @@ def test_only_this_interpreter_with_a_script_or_module_is_forked(
         "python -O a.py",
         "python -X dev a.py",
         "python -m",
-        "python b.py",
+        "python directory.py",
     ):
         assert target_of(line.split(), cwd) is None
     # Another folder is another virtual environment.

@@ -90,7 +90,9 @@ def test_the_wait_for_a_deletion_outlasts_a_failover():
 def test_an_announced_shard_counts_only_if_its_writer_confirms_it(news):
     job = start()
     save = job.save(7)
-    job.report_saves("n1", job.save_report(save, SaveEvent.PROGRESS, LOCAL, 1, "host1", nbytes=0, staged=StagedShard(writer=9)))
+    job.report_saves(
+        "n1", job.save_report(save, SaveEvent.PROGRESS, LOCAL, 1, "host1", nbytes=0, staged=StagedShard(writer=9))
+    )
     job.gone("n1/0")
     offer(job, *SURVIVORS, **BACKUP, saving=True, writing=(LOCAL,))
     assert order_of(job) is None
