@@ -64,7 +64,7 @@ class WriteTester:
         why: str | None = f"{test.directory} has not answered for {TRIAL_S:g} s"
         with trio.move_on_after(TRIAL_S):
             why = await run_abandonable(_check, test.directory, limiter=self._threads)
-        if why is None and test.marker is not None and "://" not in test.directory:
+        if why is None and test.marker is not None and _is_mounted(test.directory):
             await self._compare(test, test.marker, withdrawn)
             return
         if why is None:
@@ -88,6 +88,11 @@ def _mark(path: str, node: str) -> str | None:
     except OSError:
         return None
     return None
+
+
+def _is_mounted(directory: str) -> bool:
+    """Whether the nodes reach the directory through a mount, which may differ between them."""
+    return storage(location_of(directory)).mounted_path() is not None
 
 
 def _check(directory: str) -> str | None:

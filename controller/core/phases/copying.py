@@ -119,7 +119,8 @@ def _due_step(job: JobState) -> int:
     # The writers may have ended before any report on `save`.
     for record in job.saves.records.values():
         is_for_save = record.seen and record.alone is None and record.kind is CheckpointKind.REGULAR
-        if is_for_save and record.local.sound and record.function == job.round_function:
+        is_skipped = (record.save.round, record.step) <= known.skipped
+        if is_for_save and not is_skipped and record.local.sound and record.function == job.round_function:
             step = max(step, record.step)
     interval = job.settings.save_interval
     if isinstance(interval, int):

@@ -73,7 +73,7 @@ def built_options(args: Any, container: object) -> BuiltOptions:
 
 def put_back_early(args: Any) -> None:
     """Put back the arguments from which the script is about to build objects. It may change them again afterwards."""
-    arguments: dict[str, Any] = vars(args)
+    arguments = cast(dict[str, Any], vars(args))
     early = vars(_early_arguments)
     early.update({name: value for name, value in arguments.items() if EARLY_FIELDS.search(name)})
     KEPT_OPTIONS.put_back(BuiltOptions({f"{EARLY}.": _early_arguments}, None, args.world_size, _other_arguments()))

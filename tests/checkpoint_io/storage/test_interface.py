@@ -9,7 +9,12 @@ from ...tree import ROOT, tracked
 
 CHECKED = ("cli", "checkpoint_io", "integrations", "worker_runtime")
 """The directories that may import `checkpoint_io`. The others can only parse a setting's text."""
-FRAMEWORK_PATHS = ("worker_runtime/training/boundary/files.py", "worker_runtime/identity/lightning_loggers.py")
+FRAMEWORK_PATHS = (
+    "integrations/megatron/options/paths.py",
+    "worker_runtime/identity/lightning_loggers.py",
+    "worker_runtime/training/boundary/files.py",
+    "worker_runtime/training/job_requests.py",
+)
 """These recognize any URL among the paths that a framework opens itself, which never reach perdure's storage."""
 IMPLEMENTATIONS = re.compile(r"ObjectPath|DirectoryStorage|(Rename|Marker)(Store|Checkpoint)|is_store_url")
 HINTS = re.compile(rf"{IMPLEMENTATIONS.pattern}|://|storage\.location")

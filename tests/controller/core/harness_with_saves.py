@@ -75,6 +75,15 @@ class SavingHarness(CoreHarness):
             self.report_saves(agent, self.save_report(save, SaveEvent.WRITTEN, tier, rank, node))
         return save
 
+    def only_local(self, step: int) -> SaveId:
+        """Report a checkpoint that was not meant for `save`."""
+        save = self.save(step)
+        for rank in range(self.state.round.size):
+            agent = self.seats[rank].split("/")[0]
+            report = self.save_report(save, SaveEvent.WRITTEN, LOCAL, rank, self.nodes[agent], alone=True)
+            self.report_saves(agent, report)
+        return save
+
     def published(self, step: int, agent: str = "n0", round: int | None = None) -> SaveId:
         """Write all shards to the durable tier, and let the assigned daemon commit the checkpoint."""
         save = self.written(step, DURABLE, round=round)

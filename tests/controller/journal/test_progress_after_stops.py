@@ -88,8 +88,8 @@ def attempts(tmp_path):
 
 
 def progress_of(core):
-    """Return the job's history without the measurement of its checkpoints."""
-    return replace(core.state.past, stop_s=0.0, is_measured=False, edition=None)
+    """Return the job's history without its edition and the facts about its checkpoints."""
+    return replace(core.state.past, stop_s=0.0, is_measured=False, edition=None, committed=None)
 
 
 def by_request(core):

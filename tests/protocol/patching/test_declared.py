@@ -16,10 +16,10 @@ NOT_OF_FRAMEWORKS = {
     # The standard library and numpy.
     *("_asdict", "_codecs", "_core", "_current_frames", "_exit", "_fields", "_find_and_load", "_getframe", "_local"),
     *("_initializing", "_manager", "_reconstruct", "_reconstructor", "_register_atexit", "_replace", "_send_signal"),
-    *("_run_module_as_main", "_SHUTTING_DOWN", "_signal", "_Unpickler", "_wait_for_tstate_lock"),
+    *("_run_module_as_main", "_SHUTTING_DOWN", "_signal", "_Unpickler", "_wait_for_tstate_lock", "_RELOADING"),
     # perdure's own, where another file defines them or none does.
     *("_leave_page", "_perdure_assignment", "_PERDURE_REHEARSAL", "_PERDURE_SELFTEST", "_wait_until_served"),
-    *("_PERDURE_ARRAY_THROTTLE", "_worker_copy"),
+    *("_PERDURE_ARRAY_THROTTLE", "_perdure_startup", "_worker_copy"),
 }
 SUFFIX_METHODS = ("endswith", "removesuffix")
 

@@ -14,6 +14,8 @@ from .loader_parts import samplers_of
 from .positions import Method
 from .seeking import is_torchdata_loader, iterates_like_dataloader
 
+OPTIONAL_INTERNALS = ("_starting_state_dict",)
+
 _MODULE = "datasets.iterable_dataset"
 _INCOMPLETE = ("datasets.BufferShuffledExamplesIterable", "litdata.CombinedStreamingDataset")
 _WIDTH = 256

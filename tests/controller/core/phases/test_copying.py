@@ -15,11 +15,6 @@ from ..harness_with_saves import DURABLE, LOCAL
 from .test_last_work import answer, copies, fail, finish, replicated, trained
 
 
-def only_local(job, step):
-    for rank, node in enumerate(job.nodes.values()):
-        job.report_saves(f"n{rank}", job.save_report(job.save(step), SaveEvent.WRITTEN, LOCAL, rank, node, alone=True))
-
-
 def delete(job):
     for order in job.orders("n0").prune:
         if order.tier is DURABLE:
@@ -60,7 +55,7 @@ def test_a_failed_checkpoint_is_copied_while_the_job_trains():
     assert not job.orders("n0").copy[0].follows_writers
     assert not store(job).extra_kind, "it is the regular checkpoint of that step"
     assert (safe_step(job.state, Loss.JOB), job.phase) == (20, JobPhase.RUNNING)
-    only_local(job, 25)
+    job.only_local(25)
     assert copies(job, "n0") == []
 
 
@@ -68,7 +63,7 @@ def test_a_failed_copy_is_repeated_with_the_newest_checkpoint():
     job = missed(trained())
     answer(job, "n0", SaveEvent.FAILED, "EACCES")
     delete(job)
-    only_local(job, 25)
+    job.only_local(25)
     assert copies(job, "n0") == []
     job.do(Tick(), 10.0)
     assert copies(job, "n0") == [(25, 0)]
@@ -78,7 +73,7 @@ def test_a_failed_copy_is_repeated_with_the_newest_checkpoint():
 
 def test_an_older_checkpoint_is_copied_if_the_due_one_has_failed_on_both_tiers():
     job = trained()
-    only_local(job, 19)
+    job.only_local(19)
     for tier in (LOCAL, DURABLE):
         for rank, node in enumerate(job.nodes.values()):
             where = node if tier is LOCAL else ""
@@ -123,8 +118,8 @@ def test_a_copy_outlasts_a_restart():
 
 @pytest.mark.parametrize(("interval", "stated"), [(20, 110), (500, 500)])
 def test_a_round_that_resumes_beyond_a_missing_checkpoint_states_that_and_copies_its_step(interval, stated):
-    job = trained(save_interval=interval)
-    only_local(job, 105)
+    job = trained(is_for_save=False, save_interval=interval)
+    job.only_local(105)
     job.restart()
     job.do(RiskReport(1, 0, {Gap.NO_REPLICA: "sharded"}, None, Protection(), step_s=2.0))
     assert risk.assess(job.state).node.steps == stated
@@ -151,14 +146,14 @@ def test_a_copy_gives_way_to_ranks_that_save_its_step_again():
 
 def test_an_ending_job_turns_from_an_older_copy_to_its_newest_checkpoint():
     job = missed(trained())
-    only_local(job, 25)
+    job.only_local(25)
     fail(job)
     assert (copies(job, "n0"), job.pruned("n0", DURABLE)) == ([(25, 0)], [20])
 
 
 def test_a_checkpoint_that_completes_during_the_final_copy_follows_it():
     job = fail(trained())
-    only_local(job, 19)
+    job.only_local(19)
     assert [store(job).save.step, store(job).save.step] == [18, 19]
     assert finish(job).safe_step == 19
 

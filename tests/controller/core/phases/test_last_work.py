@@ -17,11 +17,14 @@ from ..harness import LATER_S
 from ..harness_with_saves import BOTH, DURABLE, LOCAL, SavingHarness, leave
 
 
-def trained(**settings):
+def trained(*, is_for_save=True, **settings):
     """Return a job of two nodes that has committed step 10, and has step 18 on the local tier."""
     job = SavingHarness((1, 1), replace(BOTH, **{"min_world_size": 2, "replacement_timeout": 0, **settings})).open()
     job.published(10)
-    job.written(18, LOCAL)
+    if is_for_save:
+        job.written(18, LOCAL)
+    else:
+        job.only_local(18)
     return job
 
 
@@ -107,7 +110,7 @@ def test_a_stop_between_rounds_stores_its_step_and_displaces_no_checkpoint():
 
 
 def test_a_stop_whose_copy_fails_gives_the_agents_code_99():
-    job = between_rounds()
+    job = between_rounds(is_for_save=False)
     job.stop(0, "perdure stop")
     answer(job, "n1", SaveEvent.FAILED, "ENOSPC")
     assert (job.order("n0").code, job.order("n0").awaits_copy) == (ExitCode.NOT_STORED, False)

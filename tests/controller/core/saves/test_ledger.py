@@ -601,7 +601,7 @@ def test_per_rank_data_is_freed_once_a_checkpoint_is_committed_and_locally_delet
 
 def test_a_scan_does_not_commit_late_shards_whose_deletion_is_ordered():
     core = SavingHarness((1, 1)).open()
-    save = core.written(40, LOCAL)
+    save = core.written(40, LOCAL, [0])  # with all shards, the job would copy it to `save`
     core.restart()
     core.written(40, DURABLE, round=0)
     core.stock["n0"] = [core.save_report(save, SaveEvent.WRITTEN, DURABLE, rank) for rank in (0, 1)]

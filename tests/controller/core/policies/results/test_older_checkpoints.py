@@ -9,7 +9,7 @@ from perdure.protocol.control.script_requests import CommandLimits, FrameworkChe
 
 from .....mentions import Mentions
 from ...agents.rejections import NAN, check
-from ...harness_with_saves import BOTH, DURABLE, LOCAL, SavingHarness
+from ...harness_with_saves import BOTH, DURABLE, SavingHarness
 from ...saves.after_fault.test_carried_writes import SERVED
 from ...saves.tiers.test_untracked import OFFER
 
@@ -27,7 +27,7 @@ def reject(core: SavingHarness) -> None:
 def diagnosed(core: SavingHarness, *local_steps: int) -> SavingHarness:
     """Save locally, and let both devices of the node reject the step. The job then makes its first try."""
     for step in local_steps:
-        core.written(step, LOCAL)
+        core.only_local(step)
     reject(core)
     reject(core)
     return core
@@ -44,7 +44,7 @@ def test_a_checkpoint_is_quarantined_together_with_those_that_its_round_has_writ
     core = diagnosed(saved(4), 10, 11)
     assert core.resumed == (10, "local")
     core.published(12)
-    core.written(14, LOCAL)
+    core.only_local(14)
     reject(core)
     assert core.resumed == (4, "durable")
     assert core.logged("struck")[-2:] == [Mentions("step 12", "step 10"), Mentions("step 14", "step 10")]
@@ -53,7 +53,7 @@ def test_a_checkpoint_is_quarantined_together_with_those_that_its_round_has_writ
 
 def test_the_last_try_goes_to_the_newest_regular_checkpoint_in_save():
     core = saved(2, 4)
-    core.written(8, LOCAL)
+    core.only_local(8)
     core.published(9)
     core.state.saves.of_step(9)[0].is_marked_extra = True
     diagnosed(core, 10, 11)
@@ -67,13 +67,13 @@ def test_the_last_try_goes_to_the_newest_regular_checkpoint_in_save():
 def test_the_last_try_does_not_return_to_what_the_first_has_written():
     core = SavingHarness((2,), ONE_RANK).open()
     core.published(8)
-    core.written(12, LOCAL)
-    core.written(14, LOCAL)
+    core.only_local(12)
+    core.only_local(14)
     core.restart("n0/0")
     reject(core)
     assert core.resumed == (12, "local")
     core.published(13)
-    core.written(14, LOCAL)
+    core.only_local(14)
     reject(core)
     assert core.resumed == (14, "local"), "a hot spare repeats the step"
     reject(core)
@@ -82,7 +82,7 @@ def test_the_last_try_does_not_return_to_what_the_first_has_written():
 
 def test_a_rounds_own_checkpoints_are_nothing_else_to_try():
     core = diagnosed(saved(), 10, 11)
-    newest = core.written(14, LOCAL)
+    newest = core.only_local(14)
     reject(core)
     assert (core.ending[0], len(core.logged("struck"))) == (17, 1)
     assert core.state.copy.record.save == newest, "the work before a bad batch is kept"
@@ -99,7 +99,7 @@ def test_the_last_try_goes_to_the_checkpoint_that_megatron_has_written():
     core.do(FrameworkCheckpoint(8, round=0, seconds=1.0))
     diagnosed(core, 10, 11)
     assert core.resumed == (10, "local")
-    core.written(14, LOCAL)
+    core.only_local(14)
     reject(core)
     assert (core.phase, core.resumed) == (JobPhase.RUNNING, None)
     reject(core)
