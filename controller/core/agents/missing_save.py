@@ -64,7 +64,7 @@ def _binds(job: JobState, committed: CommittedStep) -> bool:
 
 
 def end_job(job: JobState, committed: CommittedStep) -> bool:
-    fix = "check its mount or restore it; to start over, use another --job"
+    fix = "check its mount or restore it; to start over, use another --run-dir"
     reason = f"{_describe(committed)}, so nothing was trained: {fix}"
     return job.end(ExitCode.CHECKPOINTS_SPENT, reason, retry=True, timeout=ExpiredTimeout("forming_timeout"))
 
