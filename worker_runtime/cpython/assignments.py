@@ -17,7 +17,7 @@ from typing import Any
 _NAME_LOADS = ("LOAD_GLOBAL", "LOAD_DEREF")
 _NAME_STORES = ("STORE_GLOBAL", "STORE_DEREF")
 _ATTRIBUTE_LOADS = ("LOAD_ATTR", "LOAD_METHOD")
-_CONSTANTS = ("LOAD_CONST", "LOAD_SMALL_INT")
+_CONSTANTS = ("LOAD_CONST", "LOAD_COMMON_CONSTANT", "LOAD_SMALL_INT")
 _STEP_LENGTH = 6
 """How many instructions before its store the literal of `a.b = a.b + 1` can be."""
 

@@ -11,6 +11,7 @@ and the loop reports an error, but an exception is never taken for a `break`.
 import dis
 import functools
 import re
+import sys
 from collections.abc import Iterable, Iterator
 from inspect import CO_GENERATOR, CO_OPTIMIZED, currentframe
 from itertools import pairwise, takewhile
@@ -33,6 +34,8 @@ _ACCESS = re.compile("(LOAD|STORE)_(FAST|NAME|DEREF|CLOSURE|GLOBAL)(?!_AND_CLEAR
 """Python 3.13 has instructions that access two variables, such as `STORE_FAST_LOAD_FAST`."""
 _RESULTS = frozenset({"BUILD_LIST", "BUILD_SET", "BUILD_MAP"})
 _POPS = frozenset({"POP_TOP", "POP_ITER"})
+_SLOTS_ABOVE_ITERATOR = 1 if sys.version_info >= (3, 15) else 0
+"""From Python 3.15 on, a `for` statement also keeps an index on the stack."""
 _WITHOUT_EFFECT = (
     *("JUMP", "POP_", "NOP", "NOT_TAKEN", "EXTENDED_ARG", "PRECALL"),
     *("LOAD_", "COMPARE_OP", "IS_OP", "CONTAINS_OP", "TO_BOOL"),
@@ -79,7 +82,7 @@ def is_for_statement(statement: ForStatement) -> bool:
     if opname_at(code, offset) != "FOR_ITER":
         return False
     # A comprehension begins with its empty result, which no variable holds.
-    before = (flow_of(code).get(earlier) for earlier in range(offset - 6, offset, 2))
+    before = (flow_of(code).get(earlier) for earlier in range(offset - 8, offset, 2))
     return not any(node and node.instruction.opname in _RESULTS and not node.instruction.arg for node in before)
 
 
@@ -253,8 +256,11 @@ def _drops_iterator(code: CodeType, loop: int, offset: int) -> bool:
         return False
     # A debugger's trace function can raise an exception at any pop, such as the `break` of an inner loop.
     depths = stack_depths(code)
-    returns_value = opname_at(code, offset - 2) == "SWAP"  # the value has moved below the iterator
-    return loop in depths and depths.get(offset) == depths[loop] + returns_value
+    if loop not in depths:
+        return False
+    if opname_at(code, offset - 2) == "SWAP":  # a returned value has changed places with the iterator
+        return depths.get(offset) == depths[loop] + 1
+    return depths.get(offset) == depths[loop] - _SLOTS_ABOVE_ITERATOR
 
 
 def stack_depths(code: CodeType) -> dict[int, int]:

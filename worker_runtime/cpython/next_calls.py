@@ -18,7 +18,7 @@ from .frames import callers, locals_of
 from .loops import Loop, loops_around
 
 _CALLS = ("PRECALL", "CALL")
-_CONSTANT = ("LOAD_CONST", "LOAD_SMALL_INT", "LOAD_METHOD", "PUSH_NULL", "EXTENDED_ARG", "NOP")
+_CONSTANT = ("LOAD_CONST", "LOAD_COMMON_CONSTANT", "LOAD_SMALL_INT", "LOAD_METHOD", "PUSH_NULL", "EXTENDED_ARG", "NOP")
 
 
 class NextCall:
