@@ -94,6 +94,8 @@ class Program:
         blank: dict[str, Any] = {"__builtins__": builtins, **vars(main)}
         if sys.version_info < (3, 14):  # later, this entry would hide the annotations that are computed on demand
             blank["__annotations__"] = {}
+        if sys.version_info >= (3, 15):
+            names.pop("__cached__", None)
         module = None if library is None else sys.modules.get(library)
         patched = getattr(module, "__file__", None)
         if patched and os.path.realpath(patched) == os.path.realpath(code.co_filename):

@@ -5,12 +5,13 @@ These patches precede all imports and last as long as the process, so they do no
 """
 
 import _frozen_importlib_external as external
+import _imp
 import io
 import os
 import sys
 
 from .keeping import Keeper, has_stale_bytecode, keeper_of_environment, real_directory
-from .kept_files import BEGIN_KEEPING, KeptFile, status_of
+from .kept_files import BEGIN_KEEPING, KeptFile, names_of_script, status_of
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -33,6 +34,8 @@ def install() -> None:
     _patch_finder(keeper)
     _watch_writes(keeper)
     for name, patch in _AFTER_IMPORT.items():
+        if _imp.is_frozen(name):  # such a module, like linecache in Python 3.15, never reaches the patched finder
+            __import__(name)
         if name in sys.modules:
             patch(keeper, sys.modules[name])
     _take_script(keeper)
@@ -200,7 +203,7 @@ def _take_script(keeper: Keeper) -> None:
         if not sys.flags.safe_path:
             sys.path.insert(0, file.script_directory or real_directory(path))
         names = vars(sys.modules["__main__"])
-        names.update(__file__=path, __cached__=None, __loader__=external.SourceFileLoader("__main__", path))
+        names.update(names_of_script(path))
         exec(compile(source, path, "exec", dont_inherit=True), names)
 
     runpy._run_module_as_main = run_script

@@ -8,9 +8,11 @@ first record for a path wins, and the token shows where the next record begins a
 This module imports only what a fresh interpreter has already loaded; see `keeping.py`.
 """
 
+import _frozen_importlib_external as external
 import _imp
 import marshal
 import os
+import sys
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -29,6 +31,14 @@ LIMIT_BYTES = 64 << 20
 Status = tuple[int, int, int]
 """A file's size, and the times of its last modification and of its last change, in nanoseconds."""
 NO_STATUS: Status = (-1, 0, 0)
+
+
+def names_of_script(path: str) -> dict[str, object]:
+    """Return the globals that the interpreter gives to a script."""
+    names: dict[str, object] = {"__file__": path, "__loader__": external.SourceFileLoader("__main__", path)}
+    if sys.version_info < (3, 15):
+        names["__cached__"] = None
+    return names
 
 
 def status_of(path: str) -> Status:

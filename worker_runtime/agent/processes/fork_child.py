@@ -45,7 +45,7 @@ from contextlib import contextmanager, suppress
 from typing import Any, NamedTuple
 
 from ...shared.late_imports import is_late
-from ...startup.kept_files import BEGIN_KEEPING, KEPT_CODE
+from ...startup.kept_files import BEGIN_KEEPING, KEPT_CODE, names_of_script
 from .driver_calls import is_driver_initialized
 from .gpu_queries import INITIALISES_CUDA, GpuQueries, Initialization
 from .preloaded_files import PreloadedFiles
@@ -625,8 +625,7 @@ def _execute(target: PythonTarget) -> None:
 
 
 def _run_script(path: str, main_module: types.ModuleType) -> None:
-    loader = importlib.machinery.SourceFileLoader("__main__", path)
-    main_module.__dict__.update(__file__=path, __loader__=loader, __cached__=None)
+    main_module.__dict__.update(names_of_script(path))
     with io.open_code(path) as file:  # this gives the kept version
         code = compile(file.read(), path, "exec", dont_inherit=True)
     exec(code, main_module.__dict__)

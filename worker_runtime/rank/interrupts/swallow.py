@@ -8,10 +8,11 @@ Frames are recorded by id and location, because a reference would keep their ten
 
 import os
 import sysconfig
-from itertools import takewhile
+from itertools import dropwhile, takewhile
 from types import CodeType, FrameType
 from typing import NamedTuple
 
+from ....protocol.user_code import OURS
 from ...cpython.frames import callers
 from ...cpython.handlers import catches_interrupt
 from ..failure import name_of_frame
@@ -37,6 +38,8 @@ def spots(frame: FrameType | None) -> list[FrameLocation]:
 
 def swallower(then: list[FrameLocation], now: list[FrameLocation]) -> str:
     """Return the `file:line` that caught the exception raised at stack `then`, or an empty string if unknown."""
+    # The interrupt may begin in one of perdure's audit hooks, whose next call has the same ID.
+    then = list(dropwhile(lambda spot: spot.code.co_filename.startswith(OURS), then))
     there = {(spot.identity, spot.code) for spot in now}
     gone = list(takewhile(lambda spot: (spot.identity, spot.code) not in there, then))
     for spot in gone:
