@@ -16,8 +16,7 @@ install() {
 requirements() {
     {
         cat tests/gpu/newest/requirements.txt tests/gpu/requirements.txt
-        grep -E '^(hypothesis|peft|pytest-)' constraints.txt
-        echo execnet==2.1.2
+        grep '^peft' constraints.txt
     } | awk -F == '!/^#/ && !seen[$1]++'
 }
 
