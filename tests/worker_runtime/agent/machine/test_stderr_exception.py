@@ -22,7 +22,7 @@ PROGRAMS = {
 def test_an_uncaught_exception(source: str, tmp_path: Path) -> None:
     script = tmp_path / "train.py"
     script.write_text(source)
-    ended = subprocess.run([sys.executable, "-S", str(script)], stderr=subprocess.PIPE, text=True, check=False)
+    ended = subprocess.run([sys.executable, "-I", str(script)], stderr=subprocess.PIPE, text=True, check=False)
     found = exception_of(ended.stderr)
     error, message, line = PROGRAMS[source]
     assert found is not None
