@@ -84,8 +84,11 @@ class HistoryReader:
 def _directory_of(given: Path) -> Path:
     if given.is_dir():
         return given
-    if given.name != "journal" and not given.exists():
-        raise HistoryError(f"{given} does not exist; give the path of a run directory")
+    if given.name != "journal":
+        try:
+            given.stat()  # from Python 3.14 on, `exists` hides a missing permission
+        except (FileNotFoundError, NotADirectoryError):
+            raise HistoryError(f"{given} does not exist; give the path of a run directory") from None
     if given.name not in ("journal", STRUCTURED_NAME):
         raise HistoryError(f"{given} is not a perdure journal; give the path of a run directory")
     return _directory_of(given.parent)

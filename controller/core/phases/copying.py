@@ -113,19 +113,22 @@ def _due_checkpoint(job: JobState) -> CheckpointRecord | None:
 def _due_step(job: JobState) -> int:
     """Return the newest step that `save` should have. A checkpoint that `on_busy=skip` has left out is not due."""
     known = outcomes.current(job)
-    _, step = max(known.failed, known.required)
+    meant = [known.failed, known.required]
     if known.begun > known.skipped:
-        _, step = max(known.begun, known.failed, known.required)
+        meant.append(known.begun)
     # The writers may have ended before any report on `save`.
     for record in job.saves.records.values():
         is_for_save = record.seen and record.alone is None and record.kind is CheckpointKind.REGULAR
-        is_skipped = (record.save.round, record.step) <= known.skipped
-        if is_for_save and not is_skipped and record.local.sound and record.function == job.round_function:
-            step = max(step, record.step)
+        key = (record.save.round, record.step)
+        if is_for_save and key > known.skipped and record.local.sound and record.function == job.round_function:
+            meant.append(key)
+    # Beyond the step from which this round has resumed, as after a rollback, an earlier round's steps are undone.
+    resumed_step = job.round.resumed_step or 0
+    steps = [step if index == job.round.index else min(step, resumed_step) for index, step in meant]
     interval = job.settings.save_interval
     if isinstance(interval, int):
-        step = max(step, (job.round.resumed_step or 0) // interval * interval)
-    return step
+        steps.append(resumed_step // interval * interval)
+    return max(steps)
 
 
 def _are_ranks_writing(job: JobState, step: int) -> bool:

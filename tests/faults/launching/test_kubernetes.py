@@ -123,7 +123,8 @@ def test_evicting_and_replacing_each_pod_changes_no_bit(deploy, manifest):
     trains(cluster, second, 1)
     refused = second.execute("perdure", "grow")
     assert (refused.returncode, "cannot grow beyond 2 ranks" in refused.stderr) == (1, True), refused.stderr
-    assert not (second.folder / "perdure-runs").exists()
+    kept_on_node = [path.name for path in (second.folder / "perdure-runs").glob("*/*")]
+    assert kept_on_node == ["editions"], "a pod without the controller stores only its copy of the code"
 
     step = evict(cluster, second)
     cluster.wait_for(lambda: "(replacement_timeout) for 1 node to replace" in first.output, "the wait for a node")

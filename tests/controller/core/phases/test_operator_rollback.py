@@ -24,6 +24,14 @@ def test_no_later_round_or_attempt_returns_to_the_abandoned_steps():
     assert core.resumed == next_attempt(core).resumed == (15, "durable")
 
 
+def test_an_abandoned_step_is_not_due_in_save():
+    core = trained(non_persistent_local_ckpt_dir="/local")
+    core.written(30, Tier.LOCAL)
+    roll_back(core, 10)
+    core.only_local(12)
+    assert core.logged("catch_up") == []
+
+
 def test_the_new_branch_replaces_an_abandoned_checkpoint_of_the_same_step():
     core = trained()
     abandoned = core.save(20)
