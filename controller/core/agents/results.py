@@ -3,6 +3,7 @@
 from ....protocol.host.text import USER_TEXT_LIMIT, shortened
 from ....protocol.log_events.faults import ResultEvent
 from ....protocol.reports.checked_step import CheckedStep, Rejection, StageRole
+from ..saves.trust import certification
 from ..state import wording
 from ..state.diagnoses import CASES_KEPT, Case, CaseKey, Diagnosis, RejectedStep, begin, follow
 from ..state.job_state import JobState
@@ -62,7 +63,7 @@ def record_checks(job: JobState, record: SlotRecord, checked: CheckedStep) -> No
             _log(job, record, key, case, text, is_consequence=is_consequence)
             # A faulty device may have corrupted checkpoints. A case of another job proves no fault.
             if case.diagnosis is Diagnosis.PERSISTENT and not case.from_other_job:
-                job.saves.doubted = True
+                certification.note_faulty_device(job, case.slot)
             if not case.is_open:
                 readmit_cleared(job)
 

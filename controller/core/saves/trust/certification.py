@@ -13,7 +13,7 @@
 
 from .....protocol.checkpoints import Tier
 from ...state.job_state import JobState
-from ...state.saves import CheckpointRecord, age_of
+from ...state.saves import Age, CheckpointRecord, age_of
 from .. import orders, retention
 
 
@@ -32,18 +32,28 @@ def certify(job: JobState) -> None:
                 orders.certify(job, record.save)
 
 
+def note_faulty_device(job: JobState, slot: str) -> None:
+    """Doubt the state if the job has a better one, or if that device still takes part.
+
+    Otherwise every checkpoint has the same history, so refusing the newest one would only lose steps.
+    """
+    is_in_round = any(record.slot == slot for record in job.round.assignments.values())
+    if is_in_round or _certified_ages(job):
+        job.saves.doubted = True
+
+
 def drop_uncertified(job: JobState) -> None:
     """At the end of a round, delete the checkpoints that may contain corrupted state."""
     round = job.round
     dispute = round.validation.dispute
     is_compared = round.checkpoints.saved_step <= round.validation.agreed_step + 2 * _interval(job)
+    ages = _certified_ages(job)
+    if not ages:  # the next round has nothing better to resume from, and leaves the faulty device out
+        job.saves.doubted = False
     may_be_corrupted = dispute is not None or (job.saves.doubted and is_compared)
     # Without an agreement in this round, there is no evidence that any checkpoint is better than another.
     if not may_be_corrupted or round.validation.agreed_step < 0:
         return
-    reachable = job.daemons.reachable()
-    certified = [record for record in _recent_history(job) if record.certified]
-    ages = [record.age for record in certified if record.is_usable(reachable)]
     if ages:
         job.saves.doubted = False
         own = (record for record in job.saves.records.values() if record.ours and record.function == job.completed)
@@ -64,6 +74,11 @@ def drop_if_doubted(job: JobState, record: CheckpointRecord, tier: Tier) -> None
     age = job.round.validation.fallback_age
     if age is not None and record.age > age and not record.on[tier].dropped:
         retention.drop(job, record, tier)
+
+
+def _certified_ages(job: JobState) -> list[Age]:
+    certified = [record for record in _recent_history(job) if record.certified]
+    return [record.age for record in certified if record.is_usable(job.daemons.reachable())]
 
 
 def _interval(job: JobState) -> int:

@@ -5,6 +5,7 @@ from itertools import permutations
 import msgspec
 import pytest
 
+from perdure.controller.core.saves.trust import trust
 from perdure.controller.core.state.commands import Log
 from perdure.controller.core.state.events import Attached, OperatorAsked
 from perdure.controller.core.state.phase import JobPhase
@@ -78,6 +79,14 @@ def test_a_faulty_device_is_excluded() -> None:
     core.fault("n2/0")
     core.settle()
     assert (core.seats, core.order("n2").doubted) == (["n0/0", "n2/0"], ()), "n1/0 stays excluded although it is ready"
+
+
+def test_an_excluded_device_forbids_no_rescue_if_no_checkpoint_is_better() -> None:
+    core = job()
+    reject(core, "n1/0")
+    check(core, "n2/0")
+    assert diagnoses(core) == ["persistent"]
+    assert trust.objection_to_rescue(core.state, STEP) is None
 
 
 def test_a_valid_model_does_not_clear_another_model_in_the_same_step() -> None:
