@@ -28,7 +28,7 @@ from ..saves.choose import NoCheckpoint, choose, log_unreachable_checkpoint
 from ..saves.resume import resume_wait, rollback
 from ..saves.risk import standby_history
 from ..saves.tiers import spills
-from ..saves.trust import quarantine
+from ..saves.trust import certification, quarantine
 from ..state import script_errors, wording
 from ..state.job_state import JobState, StopState
 from ..state.phase import JobPhase, Timer
@@ -313,6 +313,7 @@ def _open_round(job: JobState, index: int, assignments: dict[int, SlotRecord], p
     reuses_processes = is_restart and any(record.has_run_function for record in assignments.values())
     moved, generations = _assign_ranks(previous, assignments)
     standby_history.note_round(job)
+    certification.note_new_round(job)
     if move_outcome.is_only_move(job):
         job.preventive.free_rounds += 1
     job.round = RoundState(

@@ -42,19 +42,22 @@ def note_faulty_device(job: JobState, slot: str) -> None:
         job.saves.doubted = True
 
 
+def note_new_round(job: JobState) -> None:
+    """End the doubt if the job has nothing better to go back to. A new round leaves the faulty device out."""
+    if job.saves.doubted and not _certified_ages(job):
+        job.saves.doubted = False
+
+
 def drop_uncertified(job: JobState) -> None:
     """At the end of a round, delete the checkpoints that may contain corrupted state."""
     round = job.round
     dispute = round.validation.dispute
     is_compared = round.checkpoints.saved_step <= round.validation.agreed_step + 2 * _interval(job)
-    ages = _certified_ages(job)
-    if not ages:  # the next round has nothing better to resume from, and leaves the faulty device out
-        job.saves.doubted = False
     may_be_corrupted = dispute is not None or (job.saves.doubted and is_compared)
     # Without an agreement in this round, there is no evidence that any checkpoint is better than another.
     if not may_be_corrupted or round.validation.agreed_step < 0:
         return
-    if ages:
+    if ages := _certified_ages(job):
         job.saves.doubted = False
         own = (record for record in job.saves.records.values() if record.ours and record.function == job.completed)
         doubted = [record for record in own if record.age > max(ages)]
