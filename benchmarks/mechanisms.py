@@ -175,7 +175,7 @@ def storage_patches(case: Case) -> list[Patch]:
     delay = f"({case.local_s} if {is_local} else {case.durable_s}) * sum(map(len, chunk)) / {shard_bytes}"
     patches = [Patch(SHARD_WRITER, "_write_hashed", f"import time; time.sleep({delay})")]
     if case.is_local_full:
-        patches.append(Patch(SHARD_WRITER, "_check_space", f"if {is_local}: raise OSError(errno.ENOSPC, 'full')"))
+        patches.append(Patch(SHARD_WRITER, "_note_free_space", f"if {is_local}: raise OSError(errno.ENOSPC, 'full')"))
     return patches
 
 

@@ -23,7 +23,6 @@ from ....protocol.progress import is_log_due
 from ..policies.stops import stop_deadline
 from ..saves import last_step, orders, retention
 from ..saves.after_fault import write_policy
-from ..saves.safety import Loss, safe_step
 from ..saves.tiers import copy_choice, durable_copy
 from ..saves.tracking import outcomes
 from ..state import wording
@@ -101,7 +100,7 @@ def _due_checkpoint(job: JobState) -> CheckpointRecord | None:
     if not job.round.assignments or job.phase is JobPhase.ABORTING or job.is_save_frameworks or job.saves.moves.home:
         return None
     due_step = _due_step(job)
-    if due_step <= max(safe_step(job, Loss.JOB), 0) or _are_ranks_writing(job, due_step):
+    if due_step <= max(copy_choice.written_step(job, job.round_function), 0) or _are_ranks_writing(job, due_step):
         return None
     record = copy_choice.choose(job)
     # If the nodes lack the due step too, an older one still shortens the gap, and may have been due itself.

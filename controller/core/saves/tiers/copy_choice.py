@@ -30,13 +30,17 @@ def newer_than_save(job: JobState) -> list[CheckpointRecord]:
     """Return the local checkpoints that are ahead of `save` and of its pending commits, the newest first."""
     newer: list[CheckpointRecord] = []
     for function in range(job.round_function, -1, -1):
-        records = safety.on_branch(job, function)
-        written = (record.step for record in records if _is_in_save(record))
-        stored_step = max(safety.safe_step(job, safety.Loss.JOB, function), next(written, -1))
-        newer += [record for record in records if record.step > stored_step and record.local.sound]
+        stored_step = written_step(job, function)
+        newer += [each for each in safety.on_branch(job, function) if each.step > stored_step and each.local.sound]
         if stored_step >= 0:
             break
     return newer
+
+
+def written_step(job: JobState, function: int) -> int:
+    """Return the newest step that `save` has, also if its commit is pending, or -1."""
+    written = (record.step for record in safety.on_branch(job, function) if _is_in_save(record))
+    return max(safety.safe_step(job, safety.Loss.JOB, function), next(written, -1))
 
 
 def _is_in_save(record: CheckpointRecord) -> bool:

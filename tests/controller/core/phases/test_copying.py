@@ -59,6 +59,14 @@ def test_a_failed_checkpoint_is_copied_while_the_job_trains():
     assert copies(job, "n0") == []
 
 
+def test_nothing_is_copied_while_the_due_checkpoint_awaits_its_commit():
+    job = trained()
+    job.written(20, LOCAL)
+    job.written(20, DURABLE)
+    job.only_local(25)
+    assert copies(job, "n0") == []
+
+
 def test_a_failed_copy_is_repeated_with_the_newest_checkpoint():
     job = missed(trained())
     answer(job, "n0", SaveEvent.FAILED, "EACCES")
