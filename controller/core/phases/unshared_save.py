@@ -13,12 +13,12 @@ the same answer share a directory.
 
 from collections import defaultdict
 
-from ....protocol.checkpoints import WriteTestResult
+from ....protocol.checkpoints import Tier, WriteTestResult
 from ....protocol.exit_codes import ExitCode
 from ....protocol.log_events.blame import UnwritableNodeEvent
 from ..agents import intake
 from ..policies.nodes import move_conditions
-from ..saves import orders, safety
+from ..saves import orders, retention, safety
 from ..state import wording
 from ..state.job_state import JobState
 
@@ -69,6 +69,7 @@ def _leave(job: JobState, nodes: list[str], why: str) -> bool:
     if why_no_round := move_conditions.why_no_round(job):
         return job.end(ExitCode.WORLD_TOO_SMALL, f"{problem}, because {why}, and {why_no_round}", retry=True)
     job.preventive.free_rounds += 1
+    _drop_uncommitted(job)
     for node in nodes:
         slots = list(job.roster.slots_on(node))
         job.leave_out(slots, f"node {node} does not share `save`")
@@ -76,3 +77,10 @@ def _leave(job: JobState, nodes: list[str], why: str) -> bool:
         if ranked:
             intake.blame_storage(job, ranked[0], why)
     return True
+
+
+def _drop_uncommitted(job: JobState) -> None:
+    """Delete the checkpoints whose shards lie in two directories. A rescue would take their steps for saved."""
+    for record in list(job.saves.records.values()):
+        if job.is_of_round(record.save) and record.durable.is_present and not record.is_committed:
+            retention.drop(job, record, Tier.DURABLE)

@@ -57,6 +57,13 @@ def test_a_spare_replaces_a_node_that_sees_another_directory(fails, directories,
     assert core.state.budget.restarts == 0
 
 
+def test_the_split_checkpoint_is_deleted_in_the_real_directory_so_that_its_step_can_be_rescued():
+    core = training(None, spares=2, local=None)
+    perdure_lacks_a_shard(core)
+    answer(core, "baaa")
+    assert (core.pruned("n0", DURABLE), core.pruned("n1", DURABLE)) == ([], [20])
+
+
 @either_writer
 @pytest.mark.parametrize("restarts", [0, 3])
 def test_without_a_spare_the_requeue_avoids_it(fails, restarts):
