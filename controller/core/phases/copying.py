@@ -294,6 +294,8 @@ def _end(job: JobState, record: CheckpointRecord) -> bool:
         job.arm(Timer.COPY, copy.pause_s)
     elif record.local_is_good(job.daemons.remaining):  # otherwise `save` is not at fault, and may take an older step
         copy.refusal = copy.failure
+    else:  # a further wait for the missing inventories would fail at once, and for ever
+        job.saves.late_agents.update(job.roster.without_inventory)
     return True
 
 

@@ -29,7 +29,7 @@ from perdure.protocol.messages.controller_agent import InventoryPart
 
 from ..agents import SimAgent
 from ..storage import AnOrder, digest_of
-from .disks import FAILING, IN_HOME, TRANSIENT, Directory
+from .disks import FAILING, IN_HOME, READ_ONLY, TRANSIENT, Directory
 from .retries import Retry
 
 if TYPE_CHECKING:
@@ -54,7 +54,13 @@ class Daemon:
     def is_storing(self) -> bool:
         """Whether a copy to `save` or a commit is queued, runs, or awaits its next try."""
         pending = (order for order in self._wanted if order not in self._answered)
-        return self._agent.alive and any(isinstance(order, CommitOrder | CopyShard) for order in pending)
+        return self._agent.alive and any(map(self._stores, pending))
+
+    def _stores(self, order: AnOrder) -> bool:
+        if isinstance(order, Prune):  # a copy begins with the deletion of the failed write that has its name
+            copy = self._attempt.controller.job.state.copy
+            return order in self._retries and copy.is_active and copy.record.save == order.save
+        return isinstance(order, CommitOrder | CopyShard)
 
     # ---- the inventory ------------------------------------------------------------------------------------------
 
@@ -157,6 +163,7 @@ class Daemon:
             case CommitOrder():
                 reports = self._commit(order)
             case Prune() if (self._local if order.tier is Tier.LOCAL else self._durable).is_read_only:
+                self._tries_again(order, READ_ONLY)
                 return
             case Prune():
                 reports = [self._prune(order)]
@@ -170,14 +177,14 @@ class Daemon:
         self._clock.say(self._agent, f"daemon: {reports[-1].event.value} {order.save!r} {reports[-1].tier.value}")
         self._agent.push(SaveReports(tuple(reports)))
 
-    def _tries_again(self, order: CommitOrder | CopyShard, error: str) -> bool:
+    def _tries_again(self, order: CommitOrder | CopyShard | Prune, error: str) -> bool:
         """Schedule another try if `save` has refused the order, unless `save_timeout` is over by then."""
         now = self._clock.now
         retry = self._retries.setdefault(order, Retry(now, now + self._attempt.settings.save_timeout))
         pause_s = retry.daemons_pause_s(now) if error in TRANSIENT else None
         if pause_s is None:
             del self._retries[order]
-            if error in (FAILING, *TRANSIENT):
+            if error in (FAILING, *TRANSIENT) and not isinstance(order, Prune):
                 self._attempt.copy_failed_at = now
                 self._attempt.failed_copies += 1
             return False

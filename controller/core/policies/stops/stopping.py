@@ -161,9 +161,11 @@ def may_rescue(job: JobState) -> bool:
 
 
 def can_save_after_fault(job: JobState) -> bool:
-    """Whether a stopping job has a reason to outlast a fault: a rescue, or a checkpoint that all ranks have staged."""
+    """Whether a stopping job has a reason to outlast a fault: a rescue, or a checkpoint that is being written."""
     if job.stop.own_handlers:
         return False
+    if missed_saves.pending_steps(job):  # the other ranks list their shards of it only when they leave the round
+        return True
     return may_rescue(job) or job.round.standbys.are_kept or costs.best_unfinished_write(job) is not None
 
 
