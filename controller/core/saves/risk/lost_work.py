@@ -166,6 +166,8 @@ def _fallen_back(job: JobState, setback: Setback, step: int) -> Setback:
     """Return `setback` for a job that can now only resume from `step`."""
     if setback.function != job.completed:
         return setback
+    if step > setback.kept_step and setback.reason == LossReason.MISSING_CHECKPOINT:
+        return replace(setback, kept_step=step)  # its node is back, so a further fallback has another reason
     has_late_evidence = setback.reason == LossReason.UNEXPLAINED and loss_reasons.has_lost_further_node(job, setback)
     if step >= setback.kept_step and not has_late_evidence:
         return setback
