@@ -6,6 +6,7 @@ then a write or a copy is under way.** The rule sees only the records, so the or
 Rules:
 1. A step is due if its checkpoint was meant for `save`, or if `save_interval` had asked for it before the round began.
    When the job ends, every step is due, because its next attempt may run on other nodes. That is the *final copy*.
+   If it fails, its step is still due in the next attempt.
 2. The checkpoint daemons make the copy, so it needs no rank. They retry transient errors, and another holder takes
    over a shard that a node cannot copy. `save_timeout` limits the time without progress.
 3. While the job trains, the ranks' own writes come first, because both need the same space and bandwidth. A failed copy
@@ -23,6 +24,7 @@ from ....protocol.progress import is_log_due
 from ..policies.stops import stop_deadline
 from ..saves import last_step, orders, retention
 from ..saves.after_fault import write_policy
+from ..saves.safety import Loss, safe_step
 from ..saves.tiers import copy_choice, durable_copy
 from ..saves.tracking import outcomes
 from ..state import wording
@@ -124,9 +126,12 @@ def _due_step(job: JobState) -> int:
     # Beyond the step from which this round has resumed, as after a rollback, an earlier round's steps are undone.
     resumed_step = job.round.resumed_step or 0
     steps = [step if index == job.round.index else min(step, resumed_step) for index, step in meant]
+    steps.append(min(job.copy.inherited_step, resumed_step))
     interval = job.settings.save_interval
     if isinstance(interval, int):
-        steps.append(resumed_step // interval * interval)
+        # A fault may have ended the round before any report on its last checkpoint.
+        reached_step = safe_step(job, Loss.PROCESS) if job.phase is JobPhase.PLANNING else resumed_step
+        steps.append(reached_step // interval * interval)
     return max(steps)
 
 
@@ -135,11 +140,11 @@ def _are_ranks_writing(job: JobState, step: int) -> bool:
     round = job.round
     if round.checkpoints.repeating or any(tier is Tier.DURABLE for _, tier in job.saves.carried):
         return True
+    if job.closed is round:  # of its unfinished writes, only the carried ones go on
+        return False
     for (_, tier), write in round.transfers.writes.items():
         if tier is Tier.DURABLE and any(not round.assignments[rank].agent.lost for rank in write.shards):
             return True
-    if job.closed is round:  # its ranks have listed all their unfinished writes
-        return False
     for record in job.saves.records.values():
         is_for_save = record.alone is not Tier.LOCAL and record.kind is not CheckpointKind.STANDBY
         is_open = record.durable.state is TierState.WRITING and not job.copy.is_copying(record.save)

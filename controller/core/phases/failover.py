@@ -56,6 +56,7 @@ def on_opened(job: JobState, event: Opened) -> None:
         job.diagnoses.inherit(past.cases)
         job.training.skips = past.skips
         job.training.committed = past.committed
+        job.copy.inherited_step = past.uncopied_step
         job.editions.current = past.edition
         chaos.simulate(job, was_injected=past.simulated)
         job.learning.known = event.limits  # only the first controller loads these

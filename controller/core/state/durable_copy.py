@@ -46,6 +46,8 @@ class DurableCopy(msgspec.Struct):
     """The latest pause after a failed copy; 0 once a copy has succeeded."""
     refusal: str | None = None
     """Why the job ends without a further copy."""
+    inherited_step: int = 0
+    """The previous attempt's `uncopied_step`."""
     reviewed: tuple[object, ...] = ()
     """The inputs of the latest decision; see `copying.needs_review`."""
     suspects: set[SaveId] = set()
@@ -56,6 +58,13 @@ class DurableCopy(msgspec.Struct):
     @property
     def is_active(self) -> bool:
         return self.phase in _ACTIVE
+
+    @property
+    def uncopied_step(self) -> int:
+        """The step that the job's end leaves on the local tier, or 0."""
+        if self.phase is not CopyPhase.OVER or self.record is None or self.failure is None:
+            return 0
+        return self.record.step
 
     def is_copying(self, save: SaveId) -> bool:
         """Whether the files of `save` on the durable tier belong to the copy."""

@@ -563,6 +563,7 @@ class JobState(msgspec.Struct):
             cases=cases,
             edition=self.editions.for_next_attempt,
             committed=self._committed,
+            uncopied_step=self.copy.uncopied_step,
             unstored_stops=unstored_stops,
             stop_s=self.speeds.next_stop_s,
             is_measured=self.speeds.is_measured,

@@ -3,8 +3,7 @@
 Each reason needs evidence in the job's state. A loss without any is UNEXPLAINED, which points to a bug.
 """
 
-from collections.abc import Sequence
-from math import inf
+from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
 from msgspec.structs import replace
@@ -14,6 +13,7 @@ from .....protocol.reports.risk import Gap, Protection
 from ...state.job_state import JobState
 from ...state.risk import Source, WorkAtRisk
 from ...state.round import RoundState
+from ...state.saves import CheckpointRecord
 from ..trust import trust
 
 JITTER_S = 5.0
@@ -63,7 +63,7 @@ def of_round(job: JobState, setback: Setback, sources: Sequence[WorkAtRisk]) -> 
     nodes = lost_nodes(job, round)
     if doubt := _doubt(job):
         return Explanation(LossReason.SUSPECT_STATE, doubt)
-    if explanation := _unusable_checkpoint(job, setback.kept_step, up_to=setback.finished_step):
+    if explanation := _unusable_checkpoint(job, setback.kept_step, _within_round(job, setback)):
         return explanation
     if len(nodes) == len(round.ranks_on):
         return of_kill(sources)
@@ -83,7 +83,7 @@ def of_round(job: JobState, setback: Setback, sources: Sequence[WorkAtRisk]) -> 
 
 def of_fallback(job: JobState, setback: Setback, step: int) -> Explanation:
     """Explain why the job can only resume from `step`, although it had expected `setback.kept_step`."""
-    if explanation := _unusable_checkpoint(job, step):
+    if explanation := _unusable_checkpoint(job, step, job.saves.records.values()):
         return explanation
     if has_lost_further_node(job, setback):
         return _FURTHER_NODE
@@ -105,9 +105,14 @@ def _doubt(job: JobState) -> str | None:
     return job.round.standbys.objection or trust.failed_health_check(job)
 
 
-def _unusable_checkpoint(job: JobState, kept_step: int, *, up_to: float = inf) -> Explanation | None:
-    own = (each for each in job.saves.records.values() if each.function == job.completed)
-    later = [each for each in own if kept_step < each.step <= up_to]
+def _within_round(job: JobState, setback: Setback) -> list[CheckpointRecord]:
+    """Return the checkpoints that could have kept the round's work. It had already done without the others."""
+    reached = (each for each in job.saves.records.values() if each.step <= setback.finished_step)
+    return [each for each in reached if job.is_of_round(each.save) or each.step <= (job.round.resumed_step or 0)]
+
+
+def _unusable_checkpoint(job: JobState, kept_step: int, records: Iterable[CheckpointRecord]) -> Explanation | None:
+    later = [each for each in records if each.step > kept_step and each.function == job.completed]
     for record in later:
         if any(on_tier.bad or on_tier.bad_shards for on_tier in record.on.values()):
             return Explanation(LossReason.DAMAGED_CHECKPOINT, f"the checkpoint of step {record.step} is damaged")

@@ -11,6 +11,7 @@ from perdure.controller.core.phases import unwritable_nodes
 from perdure.controller.core.policies.diagnosis import file_systems
 from perdure.controller.core.policies.nodes import sit_outs
 from perdure.controller.core.policies.retries import giving_up, infrastructure
+from perdure.controller.core.saves.tiers import copy_choice
 from perdure.controller.core.saves.trust import quarantine
 from perdure.controller.core.state.budget import Budget
 from perdure.controller.core.state.retries import Retries
@@ -171,9 +172,9 @@ FAULTS = {
         Rule.PATIENCE, "several nodes go silent", True,
         [(silent_nodes, "_is_worth_waiting", returns(value=False))],
     ),
-    "a node that cannot write is not suspected": (
+    "a node that cannot write is not suspected, and no other copies its shards": (
         Rule.COMPLETES, READ_ONLY, True,
-        [(unwritable_nodes, "_judge_results", returns(None))],
+        [(unwritable_nodes, "_judge_results", returns(None)), (copy_choice, "candidates", returns([]))],
     ),
     "restarts are unlimited": (
         Rule.LIMITS, "outage of IMEX on many nodes", True,
