@@ -6,6 +6,7 @@ rank 0 is the slowest rank in every part.
 
 import os
 import sys
+import time
 from functools import partial
 
 import msgspec
@@ -19,7 +20,9 @@ from perdure.checkpoint_io.restore import unrequested_tensors
 from perdure.checkpoint_io.saving.replicas import ReplicaFinder
 from perdure.worker_runtime.collectives import hooks
 from perdure.worker_runtime.rank.rescue import state_backups
+from perdure.worker_runtime.training.exchange import Exchange
 
+CONNECT_S = 600.0
 STORE_REQUESTS = ("set", "get", "add", "check", "wait", "append", "compare_set", "multi_get", "multi_set", "delete_key")
 
 
@@ -76,12 +79,26 @@ def arrive_first(meter: Meter, world_size: int) -> None:
     precede(hooks, "await_ranks", _meet)
     precede(unrequested_tensors, "_left_by_all", _ask_for_keys)
     precede(ReplicaFinder, "_exchange", _list_checksums)
+    precede(Exchange, "distinct", _send_same_value)
 
 
 def _meet(ranks, store, world_size):
     for _ in ranks:
         store.add("perdure/arrivals", 1)
         store.check(["perdure/arrivals"])  # in place of the wait
+
+
+def _send_same_value(ranks, exchange, value):
+    """Rank 0 stores the value for all. The others have connected by then, which adds to its descriptors."""
+    store = exchange._store
+    deadline = time.monotonic() + CONNECT_S
+    while len(os.listdir("/proc/self/fd")) <= len(ranks):
+        assert time.monotonic() < deadline, "the other ranks have not connected to the store"
+        time.sleep(0.1)
+    key = f"{exchange._prefix}/{exchange._count + 1}"
+    for rank in ranks:
+        store.append(f"{key}/ranks", f"{rank}\n")
+        store.add(f"{key}/count", 1)
 
 
 def _ask_for_keys(ranks, asked, left, checkpoint):

@@ -15,7 +15,7 @@ from ...harness_with_operator import OperatedHarness
 from ...harness_with_saves import DURABLE, LOCAL
 from .test_resume_checks import LOST_HOOK, Resumed
 
-EDIT = {"changed_files": ("/work/options.json",)}
+EDIT = {"changed_files": ("/project/options.json",)}
 FAR = {"is_far": True, "loss": 7.0}
 RATE = {"other_rate": "0.2 instead of 0.1"}
 
@@ -38,9 +38,9 @@ def kept_steps(core, tier=DURABLE):
     [
         (("other_rates", {}), ("other_rates", {}), "scheduler"),
         (("same_inputs", {}), ("other_rates", {}), "0.2 instead of 0.1 on rank 1"),
-        (("other_loss", EDIT), ("other_loss", EDIT), "/work/options.json"),
-        (("same_inputs", EDIT), ("other_loss", {}), "/work/options.json"),
-        (("other_batch", {"found": RATE, **EDIT}), ("other_batch", {}), "/work/options.json"),
+        (("other_loss", EDIT), ("other_loss", EDIT), "/project/options.json"),
+        (("same_inputs", EDIT), ("other_loss", {}), "/project/options.json"),
+        (("other_batch", {"found": RATE, **EDIT}), ("other_batch", {}), "/project/options.json"),
         (("other_loss", {}), ("same_loss", LOST_HOOK), LOST_HOOK["refusal"]),
         (("dropped_state", {"found": FAR, "detail": "momentum"}), ("same_loss", {}), "momentum"),
         (("other_state", {"detail": "FP8 scales"}), ("other_loss", {}), "FP8 scales"),
