@@ -12,7 +12,7 @@ from operator import attrgetter
 from typing import Any, NamedTuple
 
 import torch
-import torch.backends.opt_einsum  # torch 2.8 does not import this one itself
+from torch.backends import opt_einsum as opt_einsum  # torch 2.8 does not import this one itself
 
 from ....protocol.formats import require_format
 
