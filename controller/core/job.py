@@ -23,6 +23,7 @@ from ...protocol.reports.first_vote import FirstVote
 from ...protocol.reports.kept_code import CodeReport
 from ...protocol.reports.node_health import HealthUpdate, NodeHealth
 from ...protocol.reports.observation import ResumeEvidence, StallPositions, StallReport, TrainingSpan
+from ...protocol.reports.pair_test import PairReport
 from ...protocol.reports.probes import ProbeReport, ProbeRequest
 from ...protocol.reports.restore import RestoreReport
 from ...protocol.reports.round_progress import FirstStepTime
@@ -58,6 +59,7 @@ from .policies.nodes import (
     move_conditions,
     node_health,
     node_replacement,
+    pair_test,
     stalled_nodes,
     stragglers,
 )
@@ -165,6 +167,7 @@ HANDLERS: dict[type[Event], Callable[..., None]] = {
     StallPositions: stalls.on_positions,
     ProbeRequest: file_systems.on_request,
     ProbeReport: file_systems.on_report,
+    PairReport: pair_test.on_report,
     TrainingSpan: overwrite_guard.on_span,
     RestoreReport: restores.on_report,
     ResumeEvidence: overwrite_guard.on_evidence,
@@ -232,6 +235,7 @@ _IN_EVERY_PHASE = (
     Rule(unreliable_devices.decide, when=lambda job: job.diagnoses.counts.uncounted),
     Rule(preventive_moves.review, when=preventive_moves.is_needed),
     Rule(unwritable_nodes.review, when=unwritable_nodes.is_needed),
+    Rule(pair_test.advance, when=lambda job: job.pair_test.needs_review),
     # 4. Further work on checkpoints, on which requests and stops depend.
     Rule(shard_replication.order_missing_copies, when=lambda job: job.settings.replication),
     Rule(copying.advance, when=copying.is_needed),

@@ -71,6 +71,8 @@ def _before_a_round(job: JobState) -> str:
     for standings, verb in ((COMING, "start"), (LEAVING, "exit")):
         if slots := [record.slot for standing in standings for record in roster.census.of[standing]]:
             return f"{_names(slots)} to {verb}"
+    if job.pair_test.is_running:
+        return "the test of the nodes in pairs"
     streak = job.budget.infrastructure
     if Timer.BACKOFF in job.timers and streak.restarts_at_s > job.age_s:
         return f"the next restart, in case {streak.component.value} has an outage"

@@ -1,5 +1,7 @@
 """Events about the rank, node or component that is held responsible for a failure."""
 
+from msgspec import UNSET, UnsetType
+
 from .base import LogEvent
 
 
@@ -25,6 +27,16 @@ class SitOutEvent(LogEvent, tag="sit_out", frozen=True, kw_only=True):
 
     node: str
     """The node's name."""
+
+
+class PairTestEvent(LogEvent, tag="pair_test", frozen=True, kw_only=True):
+    """The job tests its nodes in pairs, because failures of the network name no node, or has the result of that test.
+
+    Action: Have the network path of each suspect checked. The job continues by itself.
+    """
+
+    suspects: list[str] | UnsetType = UNSET
+    """In the line with the result, the nodes that the test has made suspects."""
 
 
 class OutageEvent(LogEvent, tag="outage", frozen=True, kw_only=True):

@@ -61,6 +61,7 @@ from ..reports.kept_code import CodeOrders, CodeReport, Launch
 from ..reports.model_hash import HashedParameters, ModelHash, RequestParameterHashes
 from ..reports.node_health import HealthUpdate, NodeHealth
 from ..reports.observation import Observation, TrainingSpan
+from ..reports.pair_test import PairOrder, PairReport
 from ..reports.position import Position
 from ..reports.probes import ProbeReport, ProbeRequest
 from ..reports.rescue import RescueOffer, RescueOrder
@@ -254,6 +255,7 @@ class Hello(msgspec.Struct, frozen=True, tag="hello", omit_defaults=True):
     cpus, gpus: How many of each the agent's ranks may use together.
     addresses: Those of the host's network interfaces, by which NCCL's errors may name this node.
     can_probe: The agent answers `Directive.probe`.
+    pair_backend: The backend with which the agent answers `Directive.pair_test`; empty if it does not.
     import_advice: What to add to the error of a failed import; empty if the ranks run in the active environment.
     """
 
@@ -287,6 +289,7 @@ class Hello(msgspec.Struct, frozen=True, tag="hello", omit_defaults=True):
     import_advice: str = ""
     is_framework_detected: bool = False
     is_evictable: bool = False
+    pair_backend: str = ""
 
 
 class Report(msgspec.Struct, frozen=True, tag="report"):
@@ -576,6 +579,8 @@ class Directive(msgspec.Struct, frozen=True, tag="directive", omit_defaults=True
     is_stalled: bool = False
     """The job waits for a file system that stalls on most nodes, so no timeout runs."""
     code_orders: CodeOrders = CodeOrders()
+    pair_test: PairOrder | None = None
+    """The agent's part in the test of the nodes in pairs, between two rounds."""
 
 
 class InjectFault(msgspec.Struct, frozen=True, tag="harm"):
@@ -662,6 +667,7 @@ Notice = (
     | Observation
     | ProbeRequest
     | ProbeReport
+    | PairReport
 )
 """The messages that are events of the controller's core as they are, because it need not know their sender."""
 

@@ -77,6 +77,8 @@ def changed_directives(job: JobState) -> list[SendDirective]:
             directive = _with_daemon_orders(directive, job, agent)
         if name in job.editions.first_agents or name in job.editions.lacking:
             directive = replace(directive, code_orders=kept_code.own_orders(job, name, shared.code_orders))
+        if name in job.pair_test.orders:
+            directive = replace(directive, pair_test=job.pair_test.orders[name])
         if job.sent.get(name) != directive:
             job.sent[name] = directive
             commands.append(SendDirective(name, directive))

@@ -49,6 +49,8 @@ class Evidence:
     has_followed_ranks: bool = False
     """Whether the failure has recurred on a node that has taken a suspect's ranks, also after a requeue."""
     last_fault: Fault | None = None
+    tested: list[str] = field(default_factory=list[str])
+    """The suspects that the pair test has found. They take the place of all others."""
 
 
 @dataclass(slots=True)

@@ -38,6 +38,7 @@ from .file_systems import FileSystems
 from .learning import Learning
 from .operator import OperatorState, PendingRequest
 from .optional_parts import PartsState
+from .pair_test import PairTest
 from .phase import ENDING, IN_THE_FUNCTION, TRANSITIONS, IllegalTransition, JobPhase, Timer
 from .preventive_moves import PlannedMove, PreventiveMoves
 from .resume_checks import JobResumes
@@ -283,6 +284,7 @@ class JobState(msgspec.Struct):
     preventive: PreventiveMoves = field(default_factory=PreventiveMoves)
     unwritable: UnwritableNodes = field(default_factory=UnwritableNodes)
     ports: BadPorts = field(default_factory=BadPorts)
+    pair_test: PairTest = field(default_factory=PairTest)
     late_codes: dict[SlotRecord, int] = {}
     """Non-zero exit codes of processes that exited after they had left the training function."""
     parts: PartsState = field(default_factory=PartsState)

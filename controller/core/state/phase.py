@@ -105,6 +105,8 @@ class Timer(str, Enum):
     """When to check again whether ranks can leave a node that may fail."""
     WRITE_TEST = "write_test"
     """Deadline for the results of test writes, or when to check again whether ranks can leave an unwritable node."""
+    PAIR_TEST = "pair_test"
+    """When the test of the nodes in pairs begins, or the deadline for the agents' answers to one of its steps."""
     RESUME = "resume"
     """Deadline for the commit or the inventories on which the choice of the next round's checkpoint depends."""
     BACKOFF = "backoff"

@@ -141,6 +141,7 @@ class AgentRecord:
         self.is_evictable = hello.is_evictable
         self.has_nvml = hello.has_nvml
         self.can_probe = hello.can_probe
+        self.pair_backend = hello.pair_backend
         self.import_advice = hello.import_advice
         self.address = hello.address
         self.addresses = hello.addresses

@@ -15,7 +15,8 @@ The error of a bad path appears at either of its ends, so the node that reports 
 
 A node whose own port has failed (`bad_ports.py`) takes the place of all suspects.
 
-A search through all nodes would need a restart for each, so a failure without suspects only gets a requeue.
+A search through all nodes would need a restart for each, so `pair_test.py` looks into a failure without suspects. The
+nodes that it finds take the place of all suspects too.
 """
 
 import re
@@ -171,6 +172,8 @@ def _suspects(job: JobState, evidence: Evidence) -> list[str]:
     """Return the nodes that may cause the failure, the most likely first."""
     if evidence.is_hidden_by_outage:
         return []
+    if evidence.tested:
+        return evidence.tested
     known = evidence.suspects
     nodes = sorted(known, key=lambda node: (not job.was_in_doubt(node), -known[node].mentions))
     if not evidence.is_widespread:
@@ -183,6 +186,8 @@ def _suspects(job: JobState, evidence: Evidence) -> list[str]:
 def are_suspects_settled(job: JobState) -> bool:
     """Whether the latest failure keeps involving the same few nodes."""
     evidence = job.budget.infrastructure.latest
+    if evidence.tested and not evidence.is_hidden_by_outage:
+        return True
     if evidence.rounds_without_new_suspect < SETTLED_ROUNDS or not _suspects(job, evidence):
         return False
     # In an outage, the same nodes may be first again by chance, but hardly one of them in every round.
@@ -190,6 +195,12 @@ def are_suspects_settled(job: JobState) -> bool:
     ends = rounds_of.keys() - evidence.stand_ins
     do_ends_take_turns = len(ends) <= AVOIDED_LIMIT and all(rounds_of[node] > 1 for node in ends)
     return do_ends_take_turns or len(evidence.recent) in rounds_of.values()
+
+
+def has_suspect(job: JobState) -> bool:
+    """Whether a requeue would avoid a node for the latest failure."""
+    streak = job.budget.infrastructure
+    return bool(bad_ports.failed_nodes(job) or _to_avoid(job, streak.component, streak.latest))
 
 
 def is_seen_only_by_rank_0(job: JobState, blame: RootCause) -> bool:
@@ -239,6 +250,31 @@ def _can_do_without(job: JobState, node: str) -> bool:
     return count_usable(slots, settings.segment_size) >= job.round.size
 
 
+def take_tested_suspects(job: JobState, nodes: list[str]) -> bool:
+    """Make suspects of the nodes that have failed the pair test. Return whether one sits out the next round."""
+    streak = job.budget.infrastructure
+    for node in nodes:
+        if node not in job.round.ranks_on:  # a hot spare sits out already, and is not behind the latest failure
+            _bench(job, node)
+            suspect_nodes.avoid_node(job, node, f"the hot spare {node} has failed the pair test")
+    tested = [node for node in nodes if node in job.round.ranks_on]
+    if not tested or not streak.count or job.closed is None:  # a rollback may have ended the streak
+        return False
+    earlier = streak.latest
+    suspects = {node: Suspect(mentions=2, rounds=2) for node in tested}  # one for each trial
+    evidence = Evidence(earlier.rounds, suspects=suspects, last_fault=earlier.last_fault, tested=tested)
+    streak.evidence[streak.component] = evidence
+    if not candidates(job):
+        return False
+    begin(job, job.closed.faults.attribute())
+    return True
+
+
+def _bench(job: JobState, node: str) -> None:
+    others = [other for other in job.retries.benched if other != node]
+    job.retries.benched = [node, *others][:BENCHED_LIMIT]
+
+
 def begin(job: JobState, blame: RootCause) -> None:
     """Run the next round without the first of the `candidates`."""
     streak = job.budget.infrastructure
@@ -246,14 +282,15 @@ def begin(job: JobState, blame: RootCause) -> None:
     suspect = streak.latest.suspects[node]
     suspect.has_sat_out = True
     streak.sitting_out = node
-    others = [other for other in job.retries.benched if other != node]
-    job.retries.benched = [node, *others][:BENCHED_LIMIT]
+    _bench(job, node)
     is_one_path = len(streak.latest.suspects) <= AVOIDED_LIMIT and streak.latest.reports >= SAME_FAILURE_LIMIT
     is_consistent = is_one_path or (are_suspects_settled(job) and suspect.rounds > 1)
     if is_consistent and not is_seen_only_by_rank_0(job, blame):
         job.retries.avoided_nodes.add(node)  # `_end_sit_out` takes this back if the round fails
     job.budget.skip_backoff()
     role = "has reported the error" if suspect.has_reported else "is the peer in NCCL's error"
+    if node in streak.latest.tested:
+        role = "has failed the pair test"
     evidence = f"{counted(streak.count, 'failure')} in a row point to {streak.component.value}, and node {node} {role}"
     text = f"{evidence}: a hot spare takes its ranks, and keeps them if the training continues"
     job.log(SitOutEvent(text, level="warning", node=node))
@@ -275,6 +312,8 @@ def avoid_suspects(job: JobState) -> None:
 def _to_avoid(job: JobState, component: Component, evidence: Evidence) -> list[str]:
     if evidence.last_fault is None:
         return []
+    if evidence.tested:
+        return evidence.tested
     if component is Component.NETWORK and _is_second_sender(job, evidence, evidence.last_fault):
         return []
     if evidence.has_followed_ranks:

@@ -8,7 +8,7 @@ order of their row, and the job ends (`giving_up.py`) when none is left.
 | *The infrastructure*, in a training that has finished steps (`infrastructure.py`): | | |
 | One node has an error of its own | New processes; a hot spare (`suspect_nodes.py`) | Without the node |
 | A few nodes report it | New processes; each sits out one round (`sit_outs.py`) | Without at most two |
-| All report it, or all only wait | New processes; restarts that are spread over 15 minutes | Yes |
+| All report it, or all only wait | New processes; restarts over 15 minutes; `pair_test.py` | Yes |
 | *Perhaps the program*, for all other failures: | | |
 | An error in the code, or the end of the data (`code_errors.py`) | One retry, in new processes | No |
 | A proven deadlock (`bad_steps.py`) | One retry; without Megatron, a hot spare | No |
@@ -36,7 +36,7 @@ from ...saves.trust import quarantine
 from ...state.blame import RootCause
 from ...state.budget import SAME_FAILURE_LIMIT
 from ...state.job_state import JobState
-from ..nodes import sit_outs, suspect_nodes
+from ..nodes import pair_test, sit_outs, suspect_nodes
 from ..processes.process_replacement import may_replace_processes
 from . import giving_up, infrastructure
 from .code_errors import is_code_error
@@ -120,10 +120,12 @@ def _escalate_for_infrastructure(job: JobState, blame: RootCause) -> bool:
         if remedies := _remedies_for_infrastructure(job, blame):
             _apply_when_due(job, blame, remedies, repetition)
             return False
-        if repetition.is_persistent and infrastructure.should_wait(job, blame):
+        should_wait = repetition.is_persistent and infrastructure.should_wait(job, blame)
+        if should_wait:
             infrastructure.delay_restart(job)
-            return False
-        if not _is_time_to_end(job, cause, repetition):
+        would_end = not should_wait and _is_time_to_end(job, cause, repetition)
+        is_test_planned = pair_test.plan(job, would_end=would_end)
+        if is_test_planned or not would_end:
             return False
     if infrastructure.may_try_older_checkpoint(job, cause):
         streak.has_tried_older_checkpoint = True
