@@ -8,6 +8,7 @@
          ├─ ForkServer.serve    once the ranks have begun to import
          ├─ DaemonLink.serve    once there is a controller, if the job saves checkpoints
          ├─ NodeChecks          checks the node's health at the start and after faults
+         ├─ PairTester          tests the network to other nodes, if the controller asks for that
          ├─ _clock              the deadlines of the machine and the link
          ├─ HeartbeatReader     samples the heartbeat pages and sends heartbeats
          └─ RankSupervisor      for each process, tasks that wait for its messages (`RankReceiver`) and its exit
@@ -81,6 +82,7 @@ from .machine.actions import (
 from .machine.machine import AgentMachine
 from .machine.reconcile import JobTerms
 from .options import FORWARDED, AgentOptions
+from .pair_tester import PairTester, pair_backend
 from .processes.guarding import keep_guard
 from .processes.reaper import become_subreaper, reaper
 from .progress_reports import ProgressReporter
@@ -166,6 +168,7 @@ class Agent:
         )
         self._checkpoint_watch = CheckpointWatch(self._link.deliver)
         self._write_tester = WriteTester(self._context.options.node, self._link.deliver)
+        self._pair_tester = PairTester(options.agent, self._link.deliver, self._ranks.common_environment)
         self._awaits_copy = trio.Event()
         self._leaving = trio.Event()
         self._cleaned_up = False
@@ -371,6 +374,7 @@ class Agent:
             gpus=options.gpus,
             addresses=tuple(islice(interface_addresses(), ADDRESSES_LIMIT)),
             can_probe=True,
+            pair_backend=pair_backend(options.stack),
             import_advice=options.import_advice,
             origin=self._given.origin if self._given is not None else 0.0,
         )
@@ -427,6 +431,7 @@ class Agent:
         if self._machine.directive.awaits_copy:
             self._awaits_copy.set()
         self._script.follow(self._machine.directive)
+        self._pair_tester.follow(self._machine.directive.pair_test, self._context.nursery)
         for process in self._ranks.processes.values():
             process.beats.note_debugged(self._machine.directive.is_debugged or self._machine.directive.is_stalled)
         if directive.phase is Phase.ABORT:

@@ -278,6 +278,10 @@ class RankSupervisor:
         if await self._first_store.is_opened_while(lambda: early.may_open_store(local), unless=expects_function):
             self._context.do(early.opened_store(local))
 
+    def common_environment(self) -> Environ:
+        """Return the variables that all ranks get, for a process that uses the network as they do."""
+        return self.environment.base | self._store_variables()
+
     def _store_variables(self) -> dict[str, str]:
         """Return the variables that protect the rendezvous store. They follow the current controller connection."""
         link = self._context.link

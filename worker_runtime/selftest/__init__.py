@@ -2,4 +2,5 @@
 
 `default_job.py` is a script with perdure's loop, and `workload.py` a resilient function that restarts in process.
 `cases.py`, `records.py` and `timeline.py` are shared with the command (`cli/selftest`) and do not import torch.
+A running job uses `link_end.py` to test the network between two nodes.
 """

@@ -60,7 +60,7 @@ class DefaultJob:
         self._cases = [BY_NAME[name] for name in job.cases]
         self._last_step = timeline.compared_step(len(self._cases))
         self._found = new_observation()
-        self._device = select_device(round, job)
+        self._device = select_device(round.local_rank, job.backend)
         self._on_gpu = self._device.type == "cuda"
         self._ballast = Ballast(self._device, job.run_dir)
 

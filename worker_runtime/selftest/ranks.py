@@ -22,11 +22,11 @@ VARIABLES = ("NCCL_", "TORCH_NCCL_", "TORCH_CPP_", "TORCH_FR_", "GLOO_", "CUDA_V
 """Prefixes of the environment variables whose effective values go into the report."""
 
 
-def select_device(round: Round, job: SelftestJob) -> torch.device:
-    if job.backend != "nccl":
+def select_device(local_rank: int, backend: str) -> torch.device:
+    if backend != "nccl":
         return torch.device("cpu")
     # Slurm may show each task only its own GPU.
-    device = torch.device("cuda", round.local_rank % max(torch.cuda.device_count(), 1))
+    device = torch.device("cuda", local_rank % max(torch.cuda.device_count(), 1))
     torch.cuda.set_device(device)
     return device
 
