@@ -44,10 +44,10 @@ def start_next_round(job: JobState) -> bool:
     if fixed_ranks.choose_ahead(job):
         return True
     # These three checks come first, because they remove a timer that has fired.
-    is_backing_off = job.is_pending(Timer.BACKOFF)
+    is_backing_off = job.is_pending(Timer.BACKOFF) or job.pair_test.is_running
     may_wait_for_processes = job.is_pending(Timer.RESPAWN)
     may_wait_for_renewal = job.is_pending(Timer.RENEWAL)
-    if job.awaits_reconnection or _awaits_checkpoint(job) or has_abandoned_ranks(job) or job.pair_test.is_running:
+    if job.awaits_reconnection or _awaits_checkpoint(job) or has_abandoned_ranks(job):
         return False
     # A rank that stays on its node finds its local checkpoint and its compiled code there.
     if may_wait_for_renewal and job.roster.has_any(_may_keep_rank, job):

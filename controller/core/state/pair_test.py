@@ -40,8 +40,10 @@ class PairTest(msgspec.Struct):
     orders: dict[AgentName, PairOrder] = {}
     awaited: set[AgentName] = set()
     """The agents that have yet to answer their order."""
-    failed: dict[str, str] = {}
-    """The nodes of the pairs that have failed the first trial, each with the error."""
+    first_outcome: str = ""
+    """What has failed in the first trial, for the log."""
+    repeated: list[tuple[str, str]] = []
+    """The pairs that the second trial repeats. In its other pairs, only the first node is in doubt."""
     obstacle: str | None = None
     """The first reason why a link has no result."""
 

@@ -4,8 +4,10 @@ If all ranks only hang, or only the healthy end of the path reports an error, th
 and ByteRobust then test the nodes in pairs, which takes two trials whatever their number. Rules:
 1. The test runs once in an attempt, between two rounds, when failures have pointed to the network for AFTER_S and no
    node is suspect. It runs earlier only if the job would otherwise end. It uses no restart.
-2. The first trial pairs all nodes, including the hot spares. Of an odd number, the last three form a triangle.
-3. The second trial pairs each node of a failed pair with a *good* one, which has passed the first.
+2. The first trial pairs each node with both of its neighbours in the order of the ranks, followed by the hot spares.
+   Disjoint pairs would need half the processes, but miss half of the paths that are bad only between two neighbours.
+3. A node that has passed with any partner is *good*. The second trial pairs every other node of a failed pair with a
+   good one. A failed pair of two good nodes is repeated instead, because only the path between them can be bad.
 4. Only a network error or a timeout fails a pair. A link has no result if either process has any other problem, such as
    a full GPU, or if its agent does not answer. That also covers a node that is lost meanwhile.
 5. A node that fails both trials is a suspect, and only sits out (`sit_outs.py`). More than SUSPECTS_LIMIT suspects, or
@@ -16,7 +18,7 @@ and ByteRobust then test the nodes in pairs, which takes two trials whatever the
 """
 
 from collections.abc import Iterable, Mapping
-from itertools import cycle
+from itertools import chain, cycle, pairwise
 
 from .....protocol.host.text import counted, lasting
 from .....protocol.log_events.blame import PairTestEvent
@@ -42,8 +44,8 @@ ANSWER_S = 3.0
 
 LEAST_NODES = 3
 """A failed pair needs a third node to show which of its ends is bad."""
-PAIRS_PER_NODE = 2
-"""In how many pairs a node may be at once. Each pair costs every GPU the memory of one more CUDA context."""
+RETESTS_PER_PARTNER = 2
+"""How many nodes a good one retests at once. Each pair costs every GPU the memory of one more CUDA context."""
 SUSPECTS_LIMIT = 2
 
 _Pair = tuple[str, str]
@@ -53,15 +55,17 @@ _Pair = tuple[str, str]
 
 
 def plan(job: JobState, *, would_end: bool) -> bool:
-    """Plan the test after a failure of the infrastructure for which a restart is left, but no other remedy.
+    """Plan the test after a failure of the infrastructure for which a restart is left. Return whether it is planned.
 
-    Return whether it is planned. would_end: the job ends now unless the test is planned.
+    would_end: the job ends now unless the test is planned.
     """
     test = job.pair_test
     streak = job.budget.infrastructure
     if test.phase is not PairPhase.UNUSED or streak.component is not Component.NETWORK:
         return False
-    if streak.latest.rounds < 2 or sit_outs.has_suspect(job) or len(_testable_slots(job)) < LEAST_NODES:
+    if streak.latest.rounds < 2 or len(_testable_slots(job)) < LEAST_NODES:
+        return False
+    if sit_outs.candidates(job) or sit_outs.has_suspect(job):
         return False
     test.phase = PairPhase.PLANNED
     test.due_s = job.age_s if would_end else streak.began_s + AFTER_S
@@ -209,9 +213,10 @@ def _begin_test(job: JobState) -> None:
     if len(nodes) < LEAST_NODES:
         _finish(job, PairPhase.UNUSED)
         return
-    pairs = list(zip(nodes[::2], nodes[1::2], strict=False))
-    if len(nodes) % 2:
-        pairs += [(nodes[-2], nodes[-1]), (nodes[-1], nodes[-3])]
+    pairs = list(pairwise([*nodes, nodes[0]]))
+    with_ranks = [node for node in nodes if node in job.round.ranks_on]
+    if LEAST_NODES <= len(with_ranks) < len(nodes):
+        pairs.append((with_ranks[-1], with_ranks[0]))  # these are neighbours in NCCL's ring
     lasted = lasting(job.age_s - job.budget.infrastructure.began_s)
     text = f"failures have pointed to the network for {lasted}, and no node is suspect"
     job.log(PairTestEvent(f"{text}: testing {counted(len(nodes), 'node')} in pairs", level="warning"))
@@ -224,29 +229,30 @@ def _conclude_first_trial(job: JobState) -> None:
     if not failed:
         _conclude(job, f"{len(passed)} of {counted(len(test.pairs), 'pair')} have passed, and none has failed")
         return
-    test.failed = {node: error for pair, error in failed.items() for node in pair}
-    good = dict.fromkeys(node for pair in passed for node in pair)
-    # In a triangle, the two partners of a bad node have passed with each other, and need no second trial.
-    doubted = [node for node in test.failed if node not in good]
+    involved = dict.fromkeys(chain.from_iterable(failed))
+    count = f"{len(failed)} of {counted(len(test.pairs), 'pair')}"
+    test.first_outcome = f"{count} have failed, with {wording.listing(involved)} ({_first(failed.values())})"
+    good = dict.fromkeys(chain.from_iterable(passed))
+    doubted = [node for node in involved if node not in good]
     present = _testable_slots(job)
-    partners = [node for node in good if node in present]
-    if len(doubted) > PAIRS_PER_NODE * len(partners):
-        count = f"{len(failed)} of {counted(len(test.pairs), 'pair')}"
-        _conclude(job, f"{count} have failed ({_first(failed.values())}), which may be an outage")
+    partners = sorted((node for node in good if node in present), key=lambda node: node in involved)
+    if len(doubted) > RETESTS_PER_PARTNER * len(partners):
+        _conclude(job, f"{test.first_outcome}, which may be an outage")
         return
-    _begin_trial(job, 2, list(zip(doubted, cycle(partners), strict=False)))
+    # A path to a hot spare cannot have ended the round.
+    test.repeated = [pair for pair in failed if all(node in good and node in job.round.ranks_on for node in pair)]
+    _begin_trial(job, 2, [*zip(doubted, cycle(partners), strict=False), *test.repeated])
 
 
 def _conclude_second_trial(job: JobState) -> None:
     test = job.pair_test
     _, failed = _judge_pairs(test)
-    suspects = [node for node, _ in failed]
-    if not suspects:
-        nodes = wording.listing(test.failed)
-        _conclude(job, f"the pairs of {nodes} have failed ({_first(test.failed.values())}), but no node twice")
+    if not failed:
+        _conclude(job, f"{test.first_outcome}, but no node has failed again")
         return
-    found = f"{counted(len(suspects), 'node')} failed with two partners: {wording.listing(suspects)}"
-    found += f" ({_first(failed.values())})"
+    ends = (pair if pair in test.repeated else pair[:1] for pair in failed)
+    suspects = list(dict.fromkeys(chain.from_iterable(ends)))
+    found = f"{counted(len(suspects), 'node')} failed twice: {wording.listing(suspects)} ({_first(failed.values())})"
     if len(suspects) > SUSPECTS_LIMIT:
         _conclude(job, f"{found}, which may be an outage")
     else:

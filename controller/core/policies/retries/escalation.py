@@ -118,6 +118,7 @@ def _escalate_for_infrastructure(job: JobState, blame: RootCause) -> bool:
     if job.budget.restarts_left(job.settings) > 0:
         repetition = _Repetition(streak.count, infrastructure.lasted_s(job), streak.count >= SAME_FAILURE_LIMIT)
         if remedies := _remedies_for_infrastructure(job, blame):
+            pair_test.plan(job, would_end=False)  # it need not wait for the round in new processes
             _apply_when_due(job, blame, remedies, repetition)
             return False
         should_wait = repetition.is_persistent and infrastructure.should_wait(job, blame)

@@ -3,7 +3,7 @@
 import msgspec
 import pytest
 
-from perdure.controller.core.policies.nodes.pair_test import AFTER_S, PAIRS_PER_NODE
+from perdure.controller.core.policies.nodes.pair_test import AFTER_S
 from perdure.controller.core.policies.retries.infrastructure import OUTAGE_WINDOW_S
 from perdure.controller.core.state.commands import Log
 from perdure.controller.core.state.events import Attached, Opened
@@ -125,7 +125,7 @@ def test_the_first_trial_joins_every_gpu_to_its_like_on_another_node(nodes):
     for links in (first, second):
         assert all(one != other and index == same for (one, index), (other, same) in links.values())
         ends = [end for link in links.values() for end in link]
-        assert max(map(ends.count, ends)) <= PAIRS_PER_NODE
+        assert max(map(ends.count, ends)) <= 3, "each end takes the memory of a CUDA context"
 
 
 def test_the_second_step_names_the_store_of_each_links_first_end():
@@ -133,8 +133,8 @@ def test_the_second_step_names_the_store_of_each_links_first_end():
     core.hang_until_the_test()
     assert waiting_for(core.state, awaits_first_step=False) == Mentions("pairs")
     core.answer_step()
-    for agent in ("n2", "n3"):
-        assert [end.store for end in core.orders[agent].ends] == [("10.0.0.3", 7002), ("10.0.0.3", 7003)]
+    stores = [(end.link, end.rank, end.store) for end in core.orders["n1"].ends if end.index == 0]
+    assert stores == [(0, 1, ("10.0.0.1", 7000)), (2, 0, ("10.0.0.2", 7002))]
 
 
 def test_without_a_spare_the_requeue_avoids_the_suspect():
@@ -181,13 +181,36 @@ def test_more_suspects_mean_an_outage(bad):
     assert core.logged("pair_test")[1] == Mentions(TIMEOUT, "outage")
 
 
-@pytest.mark.parametrize("ends", [{"n2", "n3"}, {"n7", "n8"}])
-def test_a_path_that_is_bad_only_between_two_nodes_is_named_and_blames_neither(ends):
-    core = Fabric()
+@pytest.mark.parametrize(("one", "other"), [(2, 3), (3, 4), (0, 7)])
+@pytest.mark.parametrize("spares", [0, 1])
+def test_both_ends_of_a_path_that_is_bad_only_between_two_neighbours_are_suspects(one, other, spares):
+    ends = {f"n{one}", f"n{other}"}
+    core = Fabric(spares=spares)
     core.is_bad = lambda *pair: set(pair) == ends
+    while core.phase is JobPhase.RUNNING and ends <= set(core.world):
+        core.hang()
+    assert sorted(core.suspects) == [f"host{one}", f"host{other}"]
+    if spares:
+        assert (core.phase, core.index, len(excluded(core) & ends)) == (JobPhase.RUNNING, 2, 1)
+    else:
+        assert (core.ending[0], excluded(core)) == (ExitCode.REQUEUE, ends)
+
+
+def test_a_pair_that_fails_only_once_is_named_and_blames_no_node():
+    core = Fabric()
+    core.is_bad = lambda *pair: set(pair) == {"n2", "n3"} and len(core.trials) == 1
     core.hang_while_on("n2")
     assert (core.suspects, excluded(core)) == ([], set())
-    assert core.logged("pair_test")[1] == Mentions(*(core.nodes[agent] for agent in sorted(ends)))
+    assert core.logged("pair_test")[1] == Mentions("host2", "host3", TIMEOUT)
+
+
+def test_a_job_that_reuses_its_processes_is_tested_as_early():
+    class Reusing(Fabric):
+        is_single_use = False
+
+    core = Reusing("n3")
+    core.hang_while_on("n3")
+    assert (core.phase, core.index, core.suspects) == (JobPhase.RUNNING, 2, ["host3"])
 
 
 @pytest.mark.parametrize("restarts", [3, 10])
@@ -223,14 +246,13 @@ def test_no_test_runs_if_it_could_find_nothing(options, fault, seconds):
 @pytest.mark.parametrize("steps_before", [0, 1, 2, 3])
 @pytest.mark.parametrize("trouble", ["broken", "mute"])
 def test_a_node_that_cannot_take_part_makes_no_suspect(trouble, steps_before):
-    """It is the bad one at first, and from the second trial on the partner of the bad node's healthy neighbour."""
     core = Fabric("n3")
     core.hang_until_the_test()
     for _ in range(steps_before):
         core.answer_step()
-    getattr(core, trouble).add("n3" if steps_before < 2 else "n0")
+    getattr(core, trouble).add("n3")
     core.settle()
-    assert (core.phase, core.suspects) == (JobPhase.RUNNING, [] if steps_before < 2 else ["host3"])
+    assert (core.phase, core.suspects) == (JobPhase.RUNNING, [])
     assert core.logged("pair_test")[1] == Mentions(FULL_GPU if trouble == "broken" else "has not answered")
 
 
@@ -269,7 +291,7 @@ def test_a_controller_that_takes_over_repeats_the_trial_and_ignores_late_answers
     core.hang_until_the_test()
     for _ in range(steps_before):
         core.answer_step()
-    earlier = core.orders["n2"]
+    earlier = core.orders["n3"]
     core.job = decode_state(encode_state(core.job))
     core.state = core.job.state
     age_s = core.now
@@ -277,9 +299,9 @@ def test_a_controller_that_takes_over_repeats_the_trial_and_ignores_late_answers
     core.do(Opened("job", 1, 2, 0, core.settings, wall=age_s))
     for agent in core.nodes:
         core.do(Attached(core.hello(agent)))
-    assert core.orders["n2"].is_start
+    assert core.orders["n3"].is_start
     late = tuple(EndResult(end.link, EndState.BROKEN, error=FULL_GPU) for end in earlier.ends)
-    core.do(PairReport("n2", earlier.trial, late, earlier.is_start))
+    core.do(PairReport("n3", earlier.trial, late, earlier.is_start))
     core.settle()
     assert (core.phase, core.suspects, "n3" in core.world) == (JobPhase.RUNNING, ["host3"], False)
     assert FULL_GPU not in core.logged("pair_test")[1]
@@ -305,5 +327,5 @@ def test_the_agents_of_a_node_are_tested_together():
     core.hang()
     core.hang()
     first, _ = core.trials.values()
-    assert list(first.values())[:2] == [[("n0", 0), ("n2", 0)], [("n1", 1), ("n3", 1)]]
+    assert (first[0], first[1]) == ([("n0", 0), ("n2", 0)], [("n1", 1), ("n3", 1)])
     assert (core.suspects, {"n2/0", "n3/0"} & set(core.seats)) == (["host1"], set())
