@@ -407,3 +407,71 @@ def test_a_data_loader_that_waits_for_its_workers_can_be_used_in_the_next_round(
         rank.expect(Returned)
         code, stdout, _ = rank.finish()
         assert (code, stdout) == (0, f"{list(range(8))}\n")
+
+
+@pytest.mark.parametrize("handler", ["except ValueError: pass", "except BaseException: raise"])
+def test_a_signal_while_the_interrupt_drops_a_loops_iterator_blames_nobody(handler: str) -> None:
+    """Python hides the exception from the code that it runs while it unwinds a frame."""
+    with trainer(f"""
+        class Batches:
+            def __iter__(self): return self
+            def __next__(self): return 1
+            def __del__(self):
+                end = time.monotonic() + 0.2  # longer than the pause between two signals
+                while time.monotonic() < end: len("busy")
+        @perdure.resilient
+        def train(round):
+            for _ in Batches():
+                try: round.ping(1); time.sleep(1000)
+                {handler}
+        train()
+        """) as rank:
+        rank.start()
+        rank.wait_page(1)
+        assert rank.interrupt().swallowed == ()
+        assert rank.notes == []
+
+
+def test_an_interrupt_that_python_discards_blames_nobody() -> None:
+    with trainer("""
+        import weakref
+        class Watched: pass
+        def linger(reference):
+            round.ping(1); time.sleep(1000)
+        @perdure.resilient
+        def train(given):
+            global round
+            round = given
+            watched = Watched()
+            reference = weakref.ref(watched, linger)
+            del watched
+            time.sleep(1000)
+        train()
+        """) as rank:
+        rank.start()
+        rank.wait_page(1)
+        assert rank.interrupt().swallowed == ()
+
+
+@pytest.mark.parametrize(
+    "statement",
+    [
+        "with contextlib.suppress(BaseException): work(round)",
+        "try: work(round)\n                except BaseException as error: last_error = error",
+    ],
+    ids=["suppressed", "stored"],
+)
+def test_a_loop_that_suppresses_or_stores_the_interrupt_is_logged(statement: str) -> None:
+    with trainer(f"""
+        import contextlib
+        def work(round):
+            round.ping(1); time.sleep(1000)
+        @perdure.resilient
+        def train(round):
+            for _ in range(5):
+                {statement}
+        train()
+        """) as rank:
+        rank.start()
+        rank.wait_page(1)
+        assert rank.interrupt().swallowed == ("<string>:10",)

@@ -44,7 +44,7 @@ from ...cpython.frames import main_frame
 from ...cpython.handlers import finishes
 from ..failure import chain, frame_in_collective, user_place
 from .agreed_stop import AgreedStop, StopPhase
-from .swallow import FrameLocation, spots, swallower
+from .swallow import SwallowSearch
 
 T = TypeVar("T")
 U = TypeVar("U")
@@ -181,8 +181,7 @@ class FunctionCall:
         self._outer: BaseException | None = None
         """The exception that was already being handled when the function was called. It does not indicate cleanup."""
         self._cleanup = _Cleanup()
-        self._raised_from: list[FrameLocation] = []
-        """The stack at which the handler last raised the interrupt. Empty until it has."""
+        self._swallows = SwallowSearch()
 
         # For the log.
         self.where = ""
@@ -333,21 +332,21 @@ class FunctionCall:
             self.where = user_place(frame)
             self.in_collective = frame_in_collective(frame)
 
-    def record_raise(self, frame: FrameType | None) -> None:
-        """Record that the handler raises the interrupt in `frame`. The enclosing blocks get a new grace period."""
+    def new_interrupt(self, frame: FrameType | None) -> RoundInterrupted:
+        """Return the interrupt that the handler raises in `frame`. The enclosing blocks get a new grace period."""
         self.waits_since = 0.0
         self._cleanup.end()
-        self._raised_from = spots(frame)
+        interrupt = RoundInterrupted(self.wanted)
+        self._swallows.note_raise(interrupt, frame)
+        return interrupt
 
     def record_if_swallowed(self, frame: FrameType | None) -> None:
         """Record who has caught the interrupt, if it was raised before and `frame` is not in a cleanup block."""
-        if not self._cleanup.since:
+        if not self._cleanup.since and not self._swallows.may_be_propagating:
             self._record_swallower(frame)
 
     def _record_swallower(self, frame: FrameType | None) -> None:
-        if not self._raised_from:
-            return
-        place = swallower(self._raised_from, spots(frame))
+        place = self._swallows.swallower(frame)
         if place and place not in self.swallowed and len(self.swallowed) < SWALLOWS_NAMED:
             self.swallowed.append(place)
             self.remarks.append(

@@ -22,7 +22,7 @@ from time import monotonic
 from types import CodeType, FrameType
 
 from ..failure import user_place
-from .interrupt import FunctionCall, RoundInterrupted
+from .interrupt import FunctionCall
 from .safe_points import INTERRUPT_FILES, HoldReason, codes_of_handlers, hold, imported
 
 SLOW_IMPORT_S = 5.0
@@ -124,8 +124,7 @@ class InterruptDelivery:
             if decision is not _Decision.RAISE:
                 return decision is _Decision.SINGLE_STEP
             self._held_since = 0.0
-            call.record_raise(frame)
-            raise RoundInterrupted(call.wanted)
+            raise call.new_interrupt(frame)
         finally:
             # Reset only now: a signal just before the `raise` would conclude that the interrupt was swallowed.
             self._is_deciding = False
