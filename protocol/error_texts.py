@@ -19,6 +19,9 @@ _NATIVE_STACK = (
 )
 _NOISE = re.compile(rf"\n[ \t]*({'|'.join((*_HINTS, *_NATIVE_STACK))}).*", re.MULTILINE)
 
+_WORKER_EXITED = re.compile(r"DataLoader worker \(pid\(s\) (?P<pids>[\d, ]+)\) exited unexpectedly")
+_WORKER_SIGNAL = re.compile(r"DataLoader worker \(pid (?P<pid>\d+)\) is killed by signal: [^.\n]+")
+
 OCCUPIED_SHARE = 0.1
 """The share of a GPU that other processes must hold. The contexts of a node's other ranks take less."""
 OUTSIDE_TORCH_SHARE = 0.25
@@ -40,6 +43,7 @@ class Sign(str, Enum):
     FILE_SERVER = "file_server"
     """NFS, Lustre or FUSE reports that its server is away or has evicted it."""
     WORKER_KILLED = "worker_killed"
+    WORKER_BUS_ERROR = "worker_bus_error"
     INFINIBAND = "infiniband"
     MEMORY = "memory"
     """A lack of GPU or host memory. torch's CPU allocator, cuBLAS, cuDNN and NCCL raise general errors for it."""
@@ -58,6 +62,7 @@ SIGNS = {
         r"|Remote I/O error|Host is down|Communication error on send|\[Errno 110\]"
     ),
     Sign.WORKER_KILLED: re.compile("is killed by signal: Killed"),
+    Sign.WORKER_BUS_ERROR: re.compile("is killed by signal: Bus error"),
     Sign.INFINIBAND: re.compile("ibv_"),
     Sign.MEMORY: re.compile("out of memory|(can't|cannot) allocate memory|_STATUS_ALLOC_FAILED", re.IGNORECASE),
 }
@@ -74,6 +79,20 @@ def without_hints(message: str) -> str:
     loader's worker put the cause below the first line.
     """
     return _NOISE.sub("", message)
+
+
+def with_worker_signal(message: str, traceback: str) -> str:
+    """Return `message` with the signal that has killed a loader's worker.
+
+    If the rank was waiting for a batch, torch names the signal only in the cause of its exception.
+    """
+    exited = _WORKER_EXITED.search(message)
+    if exited is None:
+        return message
+    for killed in _WORKER_SIGNAL.finditer(traceback):
+        if killed["pid"] in exited["pids"].split(", "):
+            return message.replace(exited[0], killed[0])
+    return message
 
 
 def is_rejected_by_megatron(message: str) -> bool:

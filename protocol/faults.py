@@ -9,7 +9,7 @@ from enum import Enum
 
 import msgspec
 
-from .error_texts import SIGNS, Sign, is_gpu_occupied, without_hints
+from .error_texts import SIGNS, Sign, is_gpu_occupied, with_worker_signal, without_hints
 from .names import Slot
 
 DETAIL_LIMIT = 16_384
@@ -205,7 +205,7 @@ class Fault(msgspec.Struct, frozen=True, omit_defaults=True):
     masked_signs: frozenset[Sign] = frozenset()
 
     def __post_init__(self) -> None:
-        msgspec.structs.force_setattr(self, "message", without_hints(self.message))
+        msgspec.structs.force_setattr(self, "message", with_worker_signal(without_hints(self.message), self.detail))
         if self.device_error is None:
             msgspec.structs.force_setattr(self, "device_error", device_error_of(self.error, self.message))
         if self.device_error is DeviceError.OUT_OF_MEMORY and not self.is_gpu_occupied:

@@ -1,5 +1,7 @@
 """Distinguishes the script's errors, which no restart or requeue can fix, from those of the infrastructure."""
 
+import signal
+
 from ....protocol.error_texts import Sign
 from ....protocol.faults import NO_RESTORE, DeviceError, ErrorOrigin, Fault, FaultKind
 
@@ -51,7 +53,16 @@ def is_gpu_setup_error(cause: Fault) -> bool:
 
 
 def is_file_server_error(cause: Fault) -> bool:
-    return cause.kind is FaultKind.EXCEPTION and cause.shows(Sign.FILE_SERVER)
+    return is_bus_error(cause) or (cause.kind is FaultKind.EXCEPTION and cause.shows(Sign.FILE_SERVER))
+
+
+def is_bus_error(cause: Fault) -> bool:
+    """Whether the rank or a worker of its loader has got SIGBUS, as for a mapped file that cannot be read."""
+    if cause.kind is FaultKind.SIGNAL:
+        return cause.code == signal.SIGBUS
+    if cause.kind is FaultKind.EXIT:
+        return cause.code == 128 + signal.SIGBUS  # from a shell that has started the script
+    return cause.shows(Sign.WORKER_BUS_ERROR)
 
 
 def is_oom_kill(cause: Fault) -> bool:

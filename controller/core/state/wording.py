@@ -25,7 +25,7 @@ from .blame import RootCause
 from .commands import Finished
 from .roster import SlotRecord
 from .round import RoundState
-from .script_errors import cannot_restore, is_import_error
+from .script_errors import cannot_restore, is_bus_error, is_import_error
 
 LIST_LIMIT = 16
 """The most names that one message lists. The rest are counted."""
@@ -46,6 +46,8 @@ def what(fault: Fault, *, short: bool = False) -> str:
         where = f" (raised{where})"
     if fault.step >= 0 and f"step {fault.step}" not in message:
         where += f", after {counted(fault.step, 'step')}"
+    if is_bus_error(fault):
+        where += " (the server of a mapped file may be away, or /dev/shm may be full)"
     return message + where
 
 
@@ -93,8 +95,8 @@ def without_boilerplate(message: str) -> str:
     return _ADVICE.sub("", _SOURCE.sub("", one_line(message)))
 
 
-_VARYING = re.compile(r"(?<=\w)<\d+>| (?:opcode|len)=\S+")
-"""The port of a socket in NCCL's errors, and the fields of a failed InfiniBand completion that are undefined."""
+_VARYING = re.compile(r"(?<=\w)<\d+>| (?:opcode|len)=\S+|(?<=NET/OFI Request) 0x\w+")
+"""In NCCL's errors: a socket's port, the undefined fields of a failed completion, and the address of a request."""
 
 
 def without_varying_details(message: str) -> str:

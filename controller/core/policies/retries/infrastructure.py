@@ -8,7 +8,7 @@ table of the remedies. The evidence is partly an error's wording, so a mistake h
 |---|---|
 | NETWORK | The ranks span several nodes, and all are victims or wait in one collective, or a link has gone down |
 | GPU_SETUP | NCCL or the driver cannot set up a GPU or a connection, as without a fabric manager or IMEX |
-| FILE_SERVER | A file operation has failed with an error such as EIO or ESTALE |
+| FILE_SERVER | A file operation has failed with an error such as EIO or ESTALE, or a page fault with SIGBUS |
 | HOST_MEMORY | The kernel has killed a process for lack of memory, and always on the same one of several nodes |
 
 An outage is waited for with restarts, because only a round shows whether it is over. The remaining restarts are spread
