@@ -19,8 +19,8 @@ from ..core.saves.trust.quarantine import RESTORE_ERROR
 from ..core.state import wording
 from ..core.state.blame import HANGS, symptom_of
 from ..core.state.diagnoses import Diagnosis
-from ..core.state.script_errors import is_gpu_setup_error, lacks_memory, may_come_from_node
-from ..history.attempt import AttemptHistory
+from ..core.state.script_errors import is_bus_error, is_gpu_setup_error, lacks_memory, may_come_from_node
+from ..history.attempt import AttemptHistory, RoundHistory
 from ..history.records import LoggedLine, RankFailure
 from .timeline import IncidentCost, started_again_at
 from .types import Incident, Remedy
@@ -114,6 +114,7 @@ def describe_incidents(setbacks: Sequence[IncidentCost], run_dir: str) -> tuple[
         if action := of_bad_steps.get(cause) or _action_for_hang(setback) or _action_for_data(cause):
             return Remedy.FIX_OTHER_CAUSE, action
         is_io_error = kind is FaultKind.EXCEPTION and _IO_ERROR.search(cause.message) is not None
+        is_io_error = is_io_error or is_bus_error(as_fault(cause))
         if is_io_error and (is_bug or cause.node not in repeated or cause in excused):
             return Remedy.INVESTIGATE, "check the file and its storage, or the service that the error names"
         if is_bug and is_gpu_setup_error(as_fault(cause)):
@@ -237,6 +238,9 @@ def _actions_for_batches(setbacks: Sequence[IncidentCost]) -> dict[RankFailure, 
         lines = _diagnoses(latest, Diagnosis.CORRECT) + _diagnoses(latest, Diagnosis.INCONCLUSIVE)
         end = latest.attempt.end
         has_ended_job = latest.round is latest.attempt.rounds[-1] and end and end.code == ExitCode.FAILED_VALIDATION
+        if lines and (passed := _round_that_passed(latest, step)) is not None:
+            actions.update((cause, _action_for_passed_step(step, passed, latest)) for cause, _ in failures)
+            continue
         if lines and len({cause.slot for cause, _ in failures}) > 1:
             action = f"examine the batch of step {step}, which two devices have rejected"
         elif has_ended_job:
@@ -247,6 +251,35 @@ def _actions_for_batches(setbacks: Sequence[IncidentCost]) -> dict[RankFailure, 
             action = f"check the suspects that have kept their devices (see the RESULT line), then {action}"
         actions.update((cause, action) for cause, _ in failures)
     return actions
+
+
+def _round_that_passed(setback: IncidentCost, step: int) -> RoundHistory | None:
+    """Return the first later round of the attempt that has trained `step`, without a skip or a rejected result."""
+    rounds = [round for round in setback.attempt.rounds if round.function == setback.round.function]
+    is_skipped = False
+    has_quarantined = False
+    for round in rounds:
+        is_later = round.began > setback.round.began
+        verdicts = {line.fields.get("verdict") for line in round.logged("result") if line.fields.get("step") == step}
+        # With another checkpoint, this diagnosis means that the step has passed.
+        is_accepted = not verdicts or (has_quarantined and verdicts == {Diagnosis.CORRECT.value})
+        if is_later and round.reached >= step and is_accepted and not is_skipped:
+            return round
+        for line in round.logged("skip"):
+            if step in line.fields["steps"]:
+                is_skipped = not line.fields.get("withdrawn")
+        if round.began >= setback.round.began and round.logged("struck"):
+            has_quarantined = True
+    return None
+
+
+def _action_for_passed_step(step: int, passed: RoundHistory, setback: IncidentCost) -> str:
+    earlier = (round for round in setback.attempt.rounds if setback.round.began <= round.began < passed.began)
+    quarantined = [line.fields["step"] for round in earlier for line in round.logged("struck")]
+    if not quarantined:
+        return f"find out what makes step {step} unreliable: it has since passed with the same batch"
+    checkpoint = f"the quarantined checkpoint of step {min(quarantined)}"
+    return f"examine {checkpoint}: without it, step {step} has passed with the same batch"
 
 
 def _advice_for_result(

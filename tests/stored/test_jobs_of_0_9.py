@@ -10,8 +10,10 @@ from pathlib import Path
 import pytest
 
 from perdure.checkpoint_io.directory.training_file import IN_HOME
+from perdure.controller.history.reader import HistoryReader
 from perdure.controller.journal.counts import past_of
 from perdure.controller.journal.run_directory import RunDirectory
+from perdure.controller.model.build import build_model
 
 from ..mentions import Mentions
 from .test_stopped_job import VARYING, assert_prints, each_command
@@ -71,6 +73,16 @@ def test_the_commands_print_what_the_release_printed(job, local_tier, prefix, ca
         options = {"varying": (*VARYING, ".0.bytes", ".0.verified")}
     files = SAMPLE / f"{prefix}{printed}", SAMPLE / f"{prefix}status.json"
     assert_prints(command, *files, capsys, monkeypatch, **options)
+
+
+@archive("bridge-skips")
+def test_the_advice_blames_no_batch_that_has_since_passed(job):
+    """The batch of step 10 is bad. Steps 15 and 16 have failed because of a damaged state."""
+    model = build_model(HistoryReader(job / "run").read(), 0.0)
+    bad_batch = Mentions("the batch of step 10", "skipped")
+    passed_15, passed_16 = (Mentions("checkpoint of step 12", f"step {step} has passed") for step in (15, 16))
+    actions = [incident.action for incident in model.incidents]
+    assert actions == [bad_batch, bad_batch, passed_15, passed_15, passed_16, passed_15]
 
 
 @archive("bridge-full")
