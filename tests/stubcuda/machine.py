@@ -146,10 +146,11 @@ class StubMachine:
 
     # ---- the network between the nodes --------------------------------------------------------------------------
 
-    def connect(self, node, address, *, rate=FULL_RATE, link_downs=0):
+    def connect(self, node, address, *, rate=FULL_RATE, link_downs=0, shares_switch=True):
         """Give each GPU of a node an adapter mlx5_N with one active port, under the same PCI switch.
 
         The node's processes see them in /sys. NCCL's errors on other nodes name the node by `address`.
+        Without `shares_switch`, each GPU and each adapter has a PCI root complex of its own, as on GB200.
         """
         root = self.directory / "nodes" / node
         (root / "sys/bus/pci/devices").mkdir(parents=True)
@@ -158,11 +159,13 @@ class StubMachine:
         for gpu in range(self.gpus):
             switch = root / f"sys/devices/pci0000:{0x10 + gpu:02x}/0000:{0x10 + gpu:02x}:01.0"
             device = switch / f"0000:{gpu:02x}:00.0"
+            if not shares_switch:
+                switch = root / f"sys/devices/pci0000:{0x18 + gpu:02x}/0000:{0x18 + gpu:02x}:01.0"
             adapter = switch / f"0000:{0x20 + gpu:02x}:00.0"
             interface = adapter / f"infiniband/mlx5_{gpu}"
             port = interface / "ports/1"
             (port / "counters").mkdir(parents=True)
-            device.mkdir()
+            device.mkdir(parents=True)
             for each in (device, adapter):
                 (root / "sys/bus/pci/devices" / each.name).symlink_to(each)
             (root / "sys/class/infiniband" / interface.name).symlink_to(interface)  # NVRx finds the adapter by this
@@ -172,7 +175,7 @@ class StubMachine:
             self._write(port / "state", "4: ACTIVE\n")
 
     def port_down(self, node, gpu=0, on=True, *, reports="both"):
-        """The port of a connected node's GPU is down in /sys, and all traffic to the node is lost."""
+        """The port of a connected node's GPU is down in /sys. The processes that have listed it lose all traffic."""
         if on:
             self._count_link_down(node, gpu)
         self._write(self._port(node, gpu) / "state", "1: DOWN\n" if on else "4: ACTIVE\n")
@@ -184,7 +187,7 @@ class StubMachine:
         self._cut(f"flap{gpu}@{node}", True, node, reports, adapter=gpu, ended_ns=time.monotonic_ns())
 
     def adapter_vanishes(self, node, gpu=0, *, reports="both"):
-        """The adapter leaves /sys for good, and all traffic to the node is lost."""
+        """The adapter leaves /sys for good, and the processes that have listed its port lose all traffic."""
         adapter = self._port(node, gpu).parents[1]
         adapter.rename(self.directory / "nodes" / node / adapter.name)
         self._cut(f"adapter{gpu}@{node}", True, node, reports, adapter=gpu)
@@ -196,6 +199,10 @@ class StubMachine:
     def fabric_down(self, on=True, *, reports="sender"):
         """All traffic between nodes is lost, although their ports are active. Every node is then a sender."""
         self._cut("fabric", on, "*", reports)
+
+    def uses_libfabric(self, on=True):
+        """NCCL reports lost packets in the words of aws-ofi-nccl, as on EFA and Slingshot."""
+        self._set("libfabric", on)
 
     def _port(self, node, gpu):
         return self.directory / "nodes" / node / f"sys/class/infiniband/mlx5_{gpu}/ports/1"
@@ -272,7 +279,7 @@ class StubMachine:
         - `unpin`: cudaHostUnregister, with the result `code`.
         - `expand`: an expandable segment took `nbytes` of the GPU's memory.
         - `free`: `torch.cuda.empty_cache` or the end of a communicator gave `nbytes` back to the GPU.
-        - `connect`: a rank began to initialise a communicator, with its `rank` and `size`.
+        - `connect`: a rank began to initialise a communicator, with its `rank`, `size` and number of `ports`.
         - `abort`: ncclCommAbort began, with the communicator's `rank` and `size`.
         - `nvml`: a process read NVML's fields, such as the recovery action.
         """

@@ -103,3 +103,29 @@ def test_only_a_connected_node_sees_its_ports_beside_its_gpus(run_on_gpus, gpus)
         """
     run_on_gpus(source, PERDURE_NODE="n0")
     run_on_gpus('assert "nodes" not in os.path.realpath("/sys/bus/pci/devices/0000:01:00.0")', PERDURE_NODE="n1")
+
+
+SKIPPED_PORTS = """
+import torch.distributed as dist
+
+def main(rank):
+    os.environ["PERDURE_NODE"] = f"n{rank}"
+    for index in range(2):
+        dist.init_process_group("nccl", f"file://{os.getcwd()}/store{index}", rank=rank, world_size=2)
+        value = torch.ones(1, device="cuda:0")
+        dist.all_reduce(value)
+        assert value.item() == 2
+        dist.destroy_process_group()
+        machine.port_down("n1", on=False)
+
+torch.multiprocessing.start_processes(main, nprocs=2, start_method="fork")
+"""
+
+
+def test_a_new_process_skips_a_dead_port_for_good(run_on_gpus, gpus):
+    for number in range(2):
+        gpus.connect(f"n{number}", f"10.0.0.{number}")
+    gpus.port_down("n1")
+    run_on_gpus(SKIPPED_PORTS)
+    for node, ports in (("n0", gpus.gpus), ("n1", gpus.gpus - 1)):
+        assert [call["ports"] for call in gpus.calls("connect", node=node)] == [ports, ports]

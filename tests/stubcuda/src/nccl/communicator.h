@@ -42,6 +42,7 @@ struct Member {
   std::atomic<int> pid;
   std::atomic<size_t> node_hash;
   char node[256];
+  std::atomic<unsigned> ports;  // the result of `listed_ports`
   std::atomic<bool> has_aborted;
   std::atomic<bool> has_abandoned_kernel;
 };
@@ -169,6 +170,9 @@ bool has_left(const Member& member);
 void fill_with_garbage(char* data, size_t bytes);
 
 // ---- network.cpp
+
+// Returns a bit for each adapter whose port was active at this process's first call.
+unsigned listed_ports();
 
 // Returns whether a fault of the network stalls the transfer of a kernel. May set the communicator's error.
 bool meets_cut(const Transfer& transfer);

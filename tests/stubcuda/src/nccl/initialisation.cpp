@@ -91,7 +91,7 @@ void allocate_buffers(ncclComm_t comm) {
 
 void join(ncclComm_t comm, const std::string& name, int size, int rank) {
   check_cuda(cudaSetDevice(comm->device));
-  record("connect", comm->gpu, {{"rank", rank}, {"size", size}});
+  record("connect", comm->gpu, {{"rank", rank}, {"size", size}, {"ports", __builtin_popcount(listed_ports())}});
   comm->name = name;
   comm->size = size;
   comm->rank = rank;
@@ -99,6 +99,7 @@ void join(ncclComm_t comm, const std::string& name, int size, int rank) {
   Place place = {.node_hash = std::hash<std::string>()(node_name()), .gpu = comm->gpu};
   comm->shared->members[rank].pid = getpid();
   comm->shared->members[rank].node_hash = place.node_hash;
+  comm->shared->members[rank].ports = listed_ports();
   snprintf(comm->shared->members[rank].node, sizeof(Member::node), "%s", node_name().c_str());
 
   std::vector<Place> places = gather_values(comm, place);

@@ -8,10 +8,13 @@
 //    local adapter (transport/net_ib/p2p.cc, ncclIbTest). The connection stays broken after the network's repair.
 // 2. NCCL keeps its last warning for the whole process, whatever NCCL_DEBUG is, and never clears it (debug.cc,
 //    ncclLastError; init.cc, ncclGetLastError).
-// Assumption: a collective runs on one ring in the order of the ranks, and needs every port of its nodes. It stalls on
-// all ranks if a cut crosses that ring. Which end of the cut gets the error varies, so the test chooses.
-// Gap: the error comes at once, and not after NCCL_IB_TIMEOUT. Connecting works in spite of a cut, and a new process
-// does not skip a port that is down.
+// 3. NCCL lists its ports once per process, and skips the inactive ones without a warning (transport/net_ib/init.cc).
+//    Nodes may have unequal numbers of ports (NCCL_IGNORE_NET_MISMATCH). Without any, it uses sockets (plugin/net.cc).
+// 4. aws-ofi-nccl, the plugin for EFA and Slingshot, has another warning, which names no socket (nccl_ofi_rdma.cpp).
+// Assumption: a collective runs on one ring in the order of the ranks, and needs every port that its ranks have listed.
+// It stalls on all ranks if a cut crosses that ring. Which end of the cut gets the error varies, so the test chooses.
+// Assumption: a rank that uses sockets cannot reach one that uses InfiniBand.
+// Gap: the error comes at once, and not after NCCL_IB_TIMEOUT. Connecting works in spite of a cut.
 #include <fcntl.h>
 #include <sys/file.h>
 #include <unistd.h>
@@ -28,6 +31,7 @@ namespace stub {
 namespace {
 
 constexpr char WHOLE_FABRIC[] = "*";
+constexpr int ACTIVE = 4;
 
 struct Cut {
   std::string node;     // the node that it cuts off, or WHOLE_FABRIC
@@ -84,6 +88,29 @@ std::vector<Edge> edges_of(const Transfer& transfer) {
   return edges;
 }
 
+// Returns whether the connection does without the port that the cut has hit.
+bool avoids_port(ncclComm_t comm, const Cut& cut, Edge edge) {
+  unsigned own_ports = comm->shared->members[edge.to].ports;
+  unsigned peer_ports = comm->shared->members[edge.from].ports;
+  if (cut.adapter < 0 || (own_ports & (1u << cut.adapter))) {
+    return false;
+  }
+  return own_ports != 0 || peer_ports == 0;
+}
+
+unsigned active_ports() {
+  unsigned ports = 0;
+  for (int adapter = 0; adapter < gpus_per_node(); adapter++) {
+    std::string directory = "nodes/" + node_name() + "/sys/class/infiniband/mlx5_" + std::to_string(adapter);
+    int state = 0;
+    std::ifstream(machine_file(directory + "/ports/1/state")) >> state;
+    if (state == ACTIVE) {
+      ports |= 1u << adapter;
+    }
+  }
+  return ports;
+}
+
 // Returns the number of the current turn, from 1. A communicator that was created after the turn's start begins the
 // next one, so that all ranks and communicators of one restart agree.
 long turn_of(ncclComm_t comm) {
@@ -129,6 +156,11 @@ std::string socket_of(ncclComm_t comm, int rank) {
 
 }  // namespace
 
+unsigned listed_ports() {
+  static const unsigned ports = active_ports();
+  return ports;
+}
+
 bool meets_cut(const Transfer& transfer) {
   ncclComm_t comm = transfer.comm;
   if (comm->has_met_cut) {
@@ -136,7 +168,8 @@ bool meets_cut(const Transfer& transfer) {
   }
   for (const Cut& cut : cuts_of(comm)) {
     for (Edge edge : edges_of(transfer)) {
-      if (cut.node == WHOLE_FABRIC || cut.node == node_of(comm, edge.to)) {
+      bool is_crossed = cut.node == WHOLE_FABRIC || cut.node == node_of(comm, edge.to);
+      if (is_crossed && !avoids_port(comm, cut, edge)) {
         comm->has_met_cut = true;
         report_if_chosen(comm, cut, edge);
       }
@@ -151,10 +184,16 @@ void report_lost_packets(ncclComm_t comm, int peer, int adapter) {
   }
   std::string socket = socket_of(comm, peer);
   std::lock_guard lock(warning_mutex);
-  snprintf(last_warning, sizeof last_warning,
-           "NET/IB: Got completion from peer %s with status=IBV_WC_RETRY_EXC_ERR(12) opcode=IBV_WC_SEND(0) "
-           "vendor_err=129  hca mlx5_%d",
-           socket.c_str(), adapter < 0 ? comm->gpu : adapter);
+  if (machine_has_fault("libfabric")) {
+    snprintf(last_warning, sizeof last_warning,
+             "NET/OFI Request %p completed with error. RC: 113. Error: 2 (UNDELIVERABLE). Completed length: 0",
+             static_cast<void*>(comm));
+  } else {
+    snprintf(last_warning, sizeof last_warning,
+             "NET/IB: Got completion from peer %s with status=IBV_WC_RETRY_EXC_ERR(12) opcode=IBV_WC_SEND(0) "
+             "vendor_err=129  hca mlx5_%d",
+             socket.c_str(), adapter < 0 ? comm->gpu : adapter);
+  }
   comm->network_result = ncclRemoteError;
 }
 
