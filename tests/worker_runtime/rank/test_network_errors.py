@@ -8,6 +8,9 @@ import pytest
 from perdure.worker_runtime.rank.interrupts import network_errors
 
 LOST = "NET/IB: Got completion from peer 10.0.0.5<47811> with status=12 opcode=0 len=0 vendor err 129 (Send) hca mlx5_0"
+LOST_BY_LIBFABRIC = (
+    "NET/OFI Request 0x7f30 completed with error. RC: 113. Error: 2 (UNDELIVERABLE). Completed length: 0"
+)
 
 
 @pytest.fixture
@@ -37,10 +40,11 @@ def test_a_warning_is_quoted_only_if_it_is_about_the_network_and_new(rank, warni
     assert [warning in text for text in rank.sent] == [is_quoted, False]
 
 
-def test_lost_packets_are_reported_once_even_if_the_interrupt_has_come_first(rank):
-    rank.warning = LOST
+@pytest.mark.parametrize("warning", [LOST, LOST_BY_LIBFABRIC])
+def test_lost_packets_are_reported_once_even_if_the_interrupt_has_come_first(rank, warning):
+    rank.warning = warning
     for index in range(2):
         rank.watch.poll(call_of(index, "a fault"), 1)
         rank.watch.end_round(call_of(index, "a fault"), 1)
     (text,) = rank.sent
-    assert LOST in text
+    assert warning in text

@@ -6,7 +6,7 @@ forever. A recorded *timeout* is left to the hang detection, which finds the ran
 `ProcessGroupNCCL2` records the same error when its watchdog meets a sticky CUDA error. That is this rank's own fault,
 and is reported as the CUDA error.
 
-torch's record has no text, so the report quotes NCCL's last warning, which names the local adapter and the peer.
+torch's record has no text, so the report quotes NCCL's last warning. On InfiniBand, that names the adapter and peer.
 
 The first report interrupts all ranks, usually before the others have polled. They report their lost packets when they
 leave the round, because the number of reporting nodes distinguishes an outage from a bad path.
@@ -27,7 +27,8 @@ from .interrupt import FunctionCall
 
 _NETWORK_WARNING = re.compile(r"^NET/|socket|\bibv_", re.IGNORECASE)
 """NCCL never clears its last warning. An old one about CUDA or memory would pass for a fault of the rank's own GPU."""
-_LOST_PACKETS = "Got completion from peer"
+_LOST_PACKETS = re.compile("Got completion from peer|NET/OFI Request .*completed with error")
+"""The warnings of NCCL's InfiniBand transport, and of aws-ofi-nccl, which EFA and Slingshot use."""
 
 
 class NetworkErrorWatch:
@@ -61,7 +62,7 @@ class NetworkErrorWatch:
             return
         warning = self._new_warning()
         self._old_warning = warning or self._old_warning
-        if call.wanted is not None and call.index != self._reported_round and _LOST_PACKETS in warning:
+        if call.wanted is not None and call.index != self._reported_round and _LOST_PACKETS.search(warning):
             error = sys.modules["torch.distributed"].DistBackendError(f"NCCL reports a network error: {warning}")
             self._send(Raised(self._faults.exception(error, call.index, step)))
 
