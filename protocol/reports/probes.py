@@ -12,6 +12,10 @@ from ..settings import Settings
 
 BLOCKED_S = 2.0
 """A probe that has not returned after this time is blocked."""
+READ_BLOCKED_S = 10.0
+"""A read or a page fault of a rank or its loader that has not returned after this time is blocked."""
+MAPPED_FILE = "a mapped file"
+"""Stands for the file of a page fault, whose name is not known."""
 ANSWER_S = 5.0
 """How long the controller waits for the agents' answers to an inquiry."""
 STALL_LIMIT_S = 900.0
@@ -32,14 +36,16 @@ class ProbeRequest(msgspec.Struct, frozen=True, tag="probe_request"):
 
 
 class ProbeReport(msgspec.Struct, frozen=True, tag="probe_report"):
-    """The state of an agent's probes. It is sent in answer to an inquiry, and whenever `blocked` changes.
+    """The state of an agent's probes. It is sent in answer to an inquiry, and whenever what is blocked changes.
 
     inquiry: The latest `Directive.probe` that the agent has answered.
     blocked: The directories whose probes are blocked.
     step: The highest step of the agent's ranks, or -1.
+    blocked_read: The file of a blocked read, if there is one.
     """
 
     agent: AgentName
     inquiry: int
     blocked: tuple[str, ...] = ()
     step: int = -1
+    blocked_read: str | None = None

@@ -38,9 +38,10 @@ COMMON = ""
 class FileServer:
     """A bindfs process that serves `files` at `view`. Its clients wait while it is stopped."""
 
-    def __init__(self, files: Path) -> None:
+    def __init__(self, files: Path, env: dict[str, str] | None = None) -> None:
         self.view = Path(tempfile.mkdtemp(prefix="view-"))
-        self._process = subprocess.Popen(["bindfs", "-f", "--multithreaded", "-o", NO_CACHE, files, self.view])
+        command = ["bindfs", "-f", "--multithreaded", "-o", NO_CACHE, files, self.view]
+        self._process = subprocess.Popen(command, env=env)
         wait_until(lambda: self.view.is_mount() or self._process.poll() is not None, "the mount of bindfs")
         if self._process.returncode is not None:
             self.view.rmdir()

@@ -26,7 +26,7 @@ def probe(directory: str) -> None:
     # No client has cached the absence of a name that was never used.
     with suppress(OSError):
         os.lstat(os.path.join(directory, f".perdure-probe-{os.urandom(8).hex()}"))
-    # Where data and metadata have different servers, only this call involves those of the data.
+    # On some file systems, this also asks the data servers. Lustre does not; see `health/blocked_reads.py`.
     with suppress(OSError):
         os.statvfs(directory)
 

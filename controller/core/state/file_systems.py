@@ -10,9 +10,11 @@ from .phase import Timer
 
 
 class Stall(Enum):
-    """Whether the probes of most nodes are blocked."""
+    """Whether the probes of most nodes are blocked, or the reads of several."""
 
     NONE = "none"
+    SLOW = "slow"
+    """They are, but they have soon returned the last time, so the job's timeouts run."""
     AWAITED = "awaited"
     """They are, and the job's timeouts are suspended."""
     OVERDUE = "overdue"
@@ -35,6 +37,8 @@ class FileSystems(msgspec.Struct):
     """The nodes whose probes have returned in it."""
     blocked: dict[AgentName, ProbeReport] = {}
     """The latest report of each agent that has a blocked probe."""
+    blocked_reads: dict[AgentName, ProbeReport] = {}
+    """The latest report of each agent that has a blocked read."""
     held_timers: dict[Timer, float] = {}
     """The expired timers that wait for the inquiry, each with the time to which it was moved."""
 
@@ -51,6 +55,10 @@ class FileSystems(msgspec.Struct):
     """The round and the step of the latest stall."""
     spent_s: float = 0.0
     """How much of the allowed wait the earlier stalls at `position` have used."""
+    was_brief: bool = False
+    """The latest stall at `position` has ended within seconds."""
+    overdue_read_round: int | None = None
+    """The latest round that has failed because reads were blocked for the whole wait. They end with its processes."""
     failed_round: int | None = None
     """The latest round that has failed during a stall."""
     restarted_at: tuple[int, int] | None = None

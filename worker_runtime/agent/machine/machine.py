@@ -275,6 +275,12 @@ class AgentMachine:
         self._watchdog.follow_probes(now)
         return self._outbox.flush()
 
+    def reads_changed(self, blocked_file: str | None, now: float) -> list[Action]:
+        """Handle the beginning or the end of a blocked read; see `health/blocked_reads.py`."""
+        self._probes.note_read(blocked_file, now)
+        self._watchdog.follow_probes(now)
+        return self._outbox.flush()
+
     # ---- the controller ---------------------------------------------------------------------------------------
 
     def welcomed(self, incarnation: int, settings: Settings, objection: str = "") -> list[Action]:

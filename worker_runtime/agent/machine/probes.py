@@ -4,8 +4,9 @@
    agents do so. Its own probe is not enough, because its ranks may wait for those of stalled nodes.
 2. The timeout counts as soon as the controller concludes that most nodes are not stalled, usually within milliseconds.
 3. While the controller reports a stall, no timeout runs. Afterwards all start again.
-4. Without the controller's answer, the agent follows its own probe.
+4. Without the controller's answer, the agent follows its own probe and reads.
 5. A directory has at most one probe at a time, because a blocked one occupies a thread until the stall ends.
+6. A blocked read of a rank is reported at once, so the controller knows of it when a timeout expires.
 """
 
 from math import inf
@@ -44,6 +45,8 @@ class DirectoryProbes:
         self._outbox = outbox
         self._pending: dict[str, float] = {}
         """When each probe began that has not returned."""
+        self._blocked_read: str | None = None
+        self._read_blocked_at = 0.0
         self._report = ProbeReport(agent, 0)
         """What the controller was last sent."""
         self._inquiry = 0
@@ -95,9 +98,14 @@ class DirectoryProbes:
         """Record that the probe of `directory` has returned. An error is an answer too."""
         self._pending.pop(directory, None)
 
+    def note_read(self, blocked_file: str | None, now: float) -> None:
+        if self._blocked_read is None:
+            self._read_blocked_at = now
+        self._blocked_read = blocked_file
+
     def repeat_report(self) -> None:
         """Send the latest report to a new controller, whose journal may have stalled too."""
-        if self._report.inquiry or self._report.blocked:
+        if self._report.inquiry or self._report.blocked or self._report.blocked_read:
             self._outbox.add(self._report)
 
     def deadline(self) -> float | None:
@@ -116,14 +124,13 @@ class DirectoryProbes:
             self._inquiry = directive.probe
             self._probe(now)
         self._send_changes(now)
+        is_on_its_own = not self._controller.is_connected and not self._pending
         if not self._is_requesting:
             self._follow_stall(now)
         elif directive.is_stalled or directive.probed > self._requested_after or self._is_stopping:
             self._conclude(now, is_stalled=directive.is_stalled)
-        elif now >= self._requested_at + CONCLUSION_S:
+        elif now >= self._requested_at + CONCLUSION_S or is_on_its_own:
             self._conclude(now, is_stalled=self._is_blocked(now))
-        elif not self._controller.is_connected and not self._pending:
-            self._conclude(now, is_stalled=False)
 
     def _conclude(self, now: float, *, is_stalled: bool) -> None:
         self._is_requesting = False
@@ -141,8 +148,10 @@ class DirectoryProbes:
             self.is_stalled = self.is_stalled and self._is_blocked(now)
 
     def _is_blocked(self, now: float) -> bool:
-        """Whether this agent's own probes show a stall that is still worth waiting for."""
-        return bool(self._report.blocked) and now - min(self._pending.values()) < STALL_LIMIT_S
+        """Whether this agent's own probes or reads show a stall that is still worth waiting for."""
+        if self._report.blocked:
+            return now - min(self._pending.values()) < STALL_LIMIT_S
+        return self._blocked_read is not None and now - self._read_blocked_at < STALL_LIMIT_S
 
     def _probe(self, now: float) -> None:
         directories = list(self._directories)
@@ -158,8 +167,9 @@ class DirectoryProbes:
         answered = self._report.inquiry
         if blocked or not self._pending:
             answered = self._inquiry
-        if (answered, blocked) != (self._report.inquiry, self._report.blocked):
-            self._report = ProbeReport(self._report.agent, answered, blocked, self._step)
+        sent = self._report
+        if (answered, blocked, self._blocked_read) != (sent.inquiry, sent.blocked, sent.blocked_read):
+            self._report = ProbeReport(sent.agent, answered, blocked, self._step, self._blocked_read)
             self._outbox.add(self._report)
 
 

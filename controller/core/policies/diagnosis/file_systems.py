@@ -7,7 +7,11 @@ Rules:
 3. After STALL_LIMIT_S the timeouts run again, and the job restarts. The restart waits as long once more, and then the
    job asks for a requeue. Neither blames a node or a checkpoint.
 4. Stalls without a step between them share that limit, so that a slow file system cannot hide a hang forever.
-5. A stop keeps its deadline.
+5. A stall that ends within SLOW_S may be the end of a longer one, so it explains one timeout. The next timeout at the
+   same step counts: a server that takes seconds for each lookup would otherwise put off every restart.
+6. No probe shows a failover of Lustre's data servers. So an inquiry also finds a stall if reads are blocked on two
+   nodes, or on the only one. Often only a pipeline's first stage reads. A blocked read never counts against its node.
+7. A stop keeps its deadline.
 
 `policies/nodes/stalled_nodes.py` handles a stall that only a few nodes have.
 """
@@ -26,6 +30,9 @@ from ...state.phase import ENDING, IN_THE_FUNCTION, JobPhase, Timer
 
 FRESH_S = 2.0
 """For this long after an inquiry, further timeouts of the controller count without another one."""
+
+SLOW_S = 10.0
+"""A stall that ends within this time may only be a slow server's answer."""
 
 _WAITS_FOR_STARTS = frozenset({Timer.FORMING, Timer.ENTRY, Timer.REGATHER, Timer.EXIT})
 _PROBED_TIMERS = _WAITS_FOR_STARTS | {
@@ -72,7 +79,7 @@ def hold_timers(job: JobState) -> None:
 def _is_suspended(job: JobState, timer: Timer) -> bool:
     state = job.file_systems
     if timer is Timer.EXIT:  # a stall keeps killed processes in the kernel, however long it lasts
-        return state.stall is not Stall.NONE
+        return state.stall in (Stall.AWAITED, Stall.OVERDUE)
     return state.suspends_timeouts and timer in _SUSPENDED_TIMERS
 
 
@@ -95,6 +102,10 @@ def on_report(job: JobState, report: ProbeReport) -> None:
         state.blocked[agent.name] = report
     else:
         state.blocked.pop(agent.name, None)
+    if report.blocked_read is not None:
+        state.blocked_reads[agent.name] = report
+    else:
+        state.blocked_reads.pop(agent.name, None)
     if report.inquiry == state.inquiry:
         state.awaited.discard(agent.name)
         if not report.blocked:
@@ -124,6 +135,17 @@ def blocked_nodes(job: JobState) -> dict[str, ProbeReport]:
     return {agents[name].node: report for name, report in job.file_systems.blocked.items() if not agents[name].lost}
 
 
+def _stalled_readers(job: JobState) -> dict[str, ProbeReport]:
+    """Return a report of each node that has a blocked read, if there are enough of them for a stall."""
+    state = job.file_systems
+    if not state.is_inquiring and state.stall is Stall.NONE:
+        return {}  # no timeout has expired
+    agents = job.roster.agents
+    readers = {agents[name].node: report for name, report in state.blocked_reads.items() if not agents[name].lost}
+    node_count = len(job.round.ranks_on) or state.node_count
+    return readers if len(readers) >= min(node_count, 2) else {}
+
+
 def review(job: JobState) -> bool:
     """Conclude the inquiry, and begin or end the wait for a stall. Runs in every phase. Return whether the job ends."""
     state = job.file_systems
@@ -134,16 +156,23 @@ def review(job: JobState) -> bool:
         state.node_count = len(state.answering_nodes.union(blocked_nodes(job)))
         state.awaited = set()
     blocked = blocked_nodes(job)
-    is_stalled = 2 * len(blocked) > state.node_count > 0 and not _is_stopping(job)
-    if is_stalled and state.stall is Stall.NONE:
-        _begin_stall(job, blocked)
+    readers = _stalled_readers(job)
+    are_probes_stalled = 2 * len(blocked) > state.node_count > 0
+    is_stalled = (are_probes_stalled or bool(readers)) and not _is_stopping(job)
+    if state.stall is Stall.SLOW:
+        _review_slow_probes(job, is_stalled=is_stalled)
+    elif is_stalled and state.stall is Stall.NONE:
+        _begin_stall(job, blocked if are_probes_stalled else {}, readers)
     elif not is_stalled and state.stall is not Stall.NONE:
         _end_stall(job)
     is_refuted = 2 * len(state.answering_nodes) >= state.node_count
     if state.is_inquiring and (is_stalled or is_refuted or not state.awaited):
         _conclude_inquiry(job)
-    if is_stalled and job.phase in IN_THE_FUNCTION and job.round.faults.reports:
+    has_failed = job.phase in IN_THE_FUNCTION and bool(job.round.faults.reports)
+    if has_failed and state.stall in (Stall.AWAITED, Stall.OVERDUE):
         state.failed_round = job.round.index
+    if has_failed and state.stall is Stall.OVERDUE and readers:
+        state.overdue_read_round = job.round.index
     if state.suspends_timeouts and job.has_waited(Timer.FILE_SYSTEM, _left_s(job)):
         return _stop_waiting(job)
     return False
@@ -168,20 +197,51 @@ def _is_stopping(job: JobState) -> bool:
 # ---- the wait -------------------------------------------------------------------------------------------------
 
 
-def _begin_stall(job: JobState, blocked: dict[str, ProbeReport]) -> None:
+def _begin_stall(job: JobState, blocked: dict[str, ProbeReport], readers: dict[str, ProbeReport]) -> None:
+    """blocked, readers: the nodes with blocked probes and with blocked reads. Each is empty if they are too few."""
     state = job.file_systems
-    position = (job.round.index, max(report.step for report in blocked.values()))
+    position = (job.round.index, max(report.step for report in (blocked or readers).values()))
     if position != state.position:
         state.position = position
         state.spent_s = 0.0
+        state.was_brief = False
     else:  # the timeouts started again after the previous stall, so the time since then was a wait too
         state.spent_s += job.age_s - state.ended_s
     state.is_second_wait = False
+    state.description = _describe_probes(job, blocked) if blocked else _describe_reads(readers)
+    if state.was_brief and not readers:
+        state.stall = Stall.SLOW
+        job.arm(Timer.FILE_SYSTEM, SLOW_S)
+    else:
+        _wait_if_allowed(job)
+
+
+def _describe_probes(job: JobState, blocked: dict[str, ProbeReport]) -> str:
     directories = sorted({directory for report in blocked.values() for directory in report.blocked})
-    nodes = f"most of {state.node_count} nodes"
-    if state.node_count == 1:
+    nodes = f"most of {job.file_systems.node_count} nodes"
+    if job.file_systems.node_count == 1:
         nodes = f"node {next(iter(blocked))}"
-    state.description = f"the file system of {wording.listing(directories)}, which does not answer on {nodes}"
+    return f"the file system of {wording.listing(directories)}, which does not answer on {nodes}"
+
+
+def _describe_reads(readers: dict[str, ProbeReport]) -> str:
+    node = min(readers)
+    nodes = f"node {node}" if len(readers) == 1 else f"{len(readers)} nodes"
+    return f"the file system of {readers[node].blocked_read}, whose reads are blocked on {nodes}"
+
+
+def _review_slow_probes(job: JobState, *, is_stalled: bool) -> None:
+    """Wait for the last probe, so that no node is blamed for being the slowest. After SLOW_S, it is a stall."""
+    is_over = job.has_waited(Timer.FILE_SYSTEM, SLOW_S)
+    if is_over and is_stalled:
+        _wait_if_allowed(job)
+    elif is_over or not blocked_nodes(job):
+        _end_stall(job)
+
+
+def _wait_if_allowed(job: JobState) -> None:
+    state = job.file_systems
+    state.was_brief = False
     if state.spent_s >= STALL_LIMIT_S:
         state.stall = Stall.OVERDUE
     else:
@@ -214,6 +274,7 @@ def _end_stall(job: JobState) -> None:
         return
     waited_s = job.age_s - state.began_s
     state.spent_s += waited_s
+    state.was_brief = waited_s < SLOW_S
     for timer in job.timers.keys() & _SUSPENDED_TIMERS:
         _extend(job, timer)
     job.round.hang.printed_at = job.now
@@ -269,7 +330,7 @@ def explains(job: JobState, blame: RootCause) -> bool:
 def end_if_repeated(job: JobState, blame: RootCause) -> bool:
     """Ask for a requeue if an overdue stall has ended two rounds without progress. Return whether the job ends."""
     state = job.file_systems
-    if state.stall is not Stall.OVERDUE:
+    if state.stall is not Stall.OVERDUE and state.overdue_read_round != job.round.index:
         return False
     progress = (job.completed, job.budget.reached)
     if state.restarted_at is None or progress > state.restarted_at:

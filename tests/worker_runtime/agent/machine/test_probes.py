@@ -180,3 +180,20 @@ def test_a_wait_inside_a_rank_causes_one_inquiry_before_it_ends():
     agent.answer()
     agent.run(9)
     assert len(agent.of(ProbeRequest)) == 1
+
+
+def test_a_blocked_read_is_reported_at_once_and_holds_the_timeouts_without_a_controller():
+    agent = ProbingAgent()
+    agent.actions += agent.machine.reads_changed("/data/corpus.bin", 0.0)
+    assert [report.blocked_read for report in agent.of(ProbeReport)] == ["/data/corpus.bin"]
+    agent.machine.link_lost(0.0)
+    agent.run_to_request()
+    agent.answer()
+    agent.run(800)
+    assert not agent.has_timed_out
+    agent.actions.clear()
+    agent.run_to_request()
+    agent.answer()
+    agent.run(0.001)
+    assert agent.has_timed_out
+    assert agent.now < 1000

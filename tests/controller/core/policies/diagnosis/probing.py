@@ -9,9 +9,10 @@ from ...harness import CoreHarness
 
 
 class ProbingCore(CoreHarness):
-    """The probes of the agents in `stalled` are blocked."""
+    """The probes of the agents in `stalled` are blocked, and the reads of those in `reading`."""
 
     stalled = ()
+    reading = ()
     step = 7
 
     def hello(self, agent, /, **changes):
@@ -20,7 +21,8 @@ class ProbingCore(CoreHarness):
     def answer(self, *agents):
         for agent in agents or self.nodes:
             blocked = ("/lustre/job",) if agent in self.stalled else ()
-            self.do(ProbeReport(AgentName(agent), self.order(agent).probe, blocked, self.step))
+            read = "/lustre/corpus.bin" if agent in self.reading else None
+            self.do(ProbeReport(AgentName(agent), self.order(agent).probe, blocked, self.step, read))
 
     def ask(self):
         """Let a timeout of an agent expire."""
@@ -32,8 +34,16 @@ class ProbingCore(CoreHarness):
         self.ask()
         self.answer()
 
+    def block_reads(self, *agents):
+        """Let a timeout expire after the reads of these agents have blocked."""
+        self.reading = agents
+        self.answer()
+        self.ask()
+        self.answer()
+
     def recover(self):
         self.stalled = ()
+        self.reading = ()
         self.answer()
 
     def pass_time(self, seconds):

@@ -225,3 +225,101 @@ def test_a_slow_file_system_cannot_hide_a_hang_forever(makes_steps, timeout_s, s
         core.recover()
         core.pass_time(timeout_s)
     assert is_waiting is makes_steps
+
+
+# ---- slow lookups -------------------------------------------------------------------------------------------------
+
+
+def after_a_brief_stall():
+    core = ProbingCore((1, 1, 1), FIXED_SIZE).form()
+    core.stall()
+    assert core.order("n0").is_stalled, "it may be the end of a long stall"
+    core.pass_time(1)
+    core.recover()
+    core.pass_time(60)
+    return core
+
+
+def test_a_brief_stall_explains_one_timeout_and_the_hang_blames_neither_it_nor_the_slowest_node():
+    core = after_a_brief_stall()
+    core.stall()
+    assert (core.order("n0").probed, core.order("n0").is_stalled) == (2, False)
+    core.stalled = ("n2",)
+    core.answer()
+    core.hang()
+    core.settle()
+    assert core.index == 1
+    about_files = [each.text for each in core.commands if "file system" in getattr(each, "text", "")]
+    assert about_files == [Mentions("waiting for"), Mentions("answers again")]
+
+
+def test_a_long_stall_after_a_brief_one_is_waited_for():
+    core = after_a_brief_stall()
+    core.stall()
+    core.pass_time(11)
+    assert core.order("n0").is_stalled
+
+
+@pytest.mark.parametrize("reach", [after_the_first_return, during_an_exit])
+def test_slow_lookups_put_off_a_timeout_of_the_controller_only_once(reach):
+    core = ProbingCore((1, 1), FIXED_SIZE)
+    reach(core)
+    for _ in range(2):
+        while not core.state.file_systems.awaited:
+            core.wait()
+        due = dict(core.state.file_systems.held_timers)
+        core.stalled = ("n0", "n1")
+        core.answer()
+        core.pass_time(1)
+        core.recover()
+    assert due
+    assert all(core.state.timers.get(timer, 0.0) <= core.now for timer in due)
+
+
+# ---- blocked reads ------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    ("nodes", "spares", "reading", "waits"),
+    [(8, 0, ["n0", "n1"], True), (1, 1, ["n0"], True), (8, 0, ["n0"], False), (2, 0, ["n1"], False)],
+)
+def test_the_job_waits_for_reads_that_are_blocked_on_two_nodes_or_on_the_only_one(nodes, spares, reading, waits):
+    core = ProbingCore((1,) * (nodes + spares), replace(RANK, active_world_size=nodes)).form()
+    core.block_reads(*reading)
+    core.pass_time(480)
+    assert (core.order("n0").probed, core.order("n0").is_stalled) == (1, waits)
+    assert ("/lustre/corpus.bin" in waiting_for(core.state, awaits_first_step=False)) is waits
+    core.recover()
+    assert (core.index, core.order("n0").is_stalled) == (0, False)
+
+
+def test_blocked_reads_matter_only_once_a_timeout_expires():
+    core = ProbingCore((1, 1)).form()
+    core.reading = ("n0", "n1")
+    core.answer()
+    assert (core.order("n0").is_stalled, core.logged("file_system")) == (False, [])
+
+
+def test_a_blocked_read_of_one_node_changes_nothing_about_its_hangs():
+    logs = []
+    for reading in ((), ("n1",)):
+        core = ProbingCore((1, 1, 1), replace(FIXED_SIZE, active_world_size=2)).form()
+        for _ in range(2):
+            core.block_reads(*reading)
+            core.hang()
+            core.settle()
+        logs.append(core.logged("file_system") + core.logged("suspect") + core.logged("node_health"))
+        assert blames_no_node(core)
+    assert logs == [[], []]
+
+
+def test_reads_that_stay_blocked_in_new_processes_lead_to_a_requeue():
+    core = ProbingCore((1, 1), FIXED_SIZE).form()
+    for _ in range(2):
+        core.block_reads("n0", "n1")
+        core.pass_time(901)
+        core.hang()
+        core.recover()  # the reads end with their processes
+        core.settle()
+    assert core.ending == (ExitCode.REQUEUE, Mentions("a file server", "/lustre/corpus.bin"))
+    assert blames_no_node(core)
