@@ -57,7 +57,7 @@ class HealthFinding(msgspec.Struct, frozen=True, array_like=True):
 
 
 class ActivePort(msgspec.Struct, frozen=True, array_like=True):
-    """An active network port that is nearest to one of a node's GPUs. `name` is like `mlx5_0:1`."""
+    """An active network port that a node's GPUs are likely to use. `name` is like `mlx5_0:1`."""
 
     name: str
     rate_gbps: float
@@ -85,10 +85,11 @@ class NodeHealth(msgspec.Struct, frozen=True, tag="node_health"):
 
 
 class HealthUpdate(msgspec.Struct, frozen=True, tag="health_update"):
-    """All of an agent's `LASTING` findings. The agent sends this when they change between two faults.
+    """All of an agent's `LASTING` findings. The agent sends this when a field changes between two faults.
 
     round, step: The agent's current round, and the last step of its ranks in that round.
     stalled: For each local rank that has made no progress since a fatal error of its GPU, the seconds of that stall.
+    returned_ports: The ports that work again, but that NCCL has skipped in a process of that round.
     """
 
     agent: AgentName
@@ -96,6 +97,7 @@ class HealthUpdate(msgspec.Struct, frozen=True, tag="health_update"):
     findings: tuple[HealthFinding, ...] = ()
     step: int = -1
     stalled: dict[int, float] = {}
+    returned_ports: tuple[str, ...] = ()
 
 
 def asks_nvml(settings: Settings) -> bool:

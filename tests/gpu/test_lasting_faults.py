@@ -48,12 +48,12 @@ def address_of(node):
 def start(launch_on_gpus, gpus, tmp_path):
     """Return a function that starts a job on four nodes, of which those in `slow` have ports of a quarter the rate."""
 
-    def start(ranks, slow=(), **settings):
+    def start(ranks, slow=(), like_gb200=(), **settings):
         gpus.gpus = 1
         gpus.network = True
         for node in NODES:
             rate = "100 Gb/sec (1X NDR)" if node in slow else "400 Gb/sec (4X NDR)"
-            gpus.connect(node, address_of(node), rate=rate)
+            gpus.connect(node, address_of(node), rate=rate, shares_switch=node not in like_gb200)
         settings |= {"active_world_size": ranks, "min_world_size": ranks, "granularity": "node"}
         node_env = {node: {"PET_LOCAL_ADDR": address_of(node)} for node in NODES}
         return launch_on_gpus(TRAINER, nproc=1, nodes=NODES, node_env=node_env, save=tmp_path / "save", **settings)
@@ -74,7 +74,7 @@ def stop(job):
 
 
 def test_ranks_avoid_a_slow_port_and_leave_a_dead_and_a_flapping_one(start, gpus):
-    job = start(2, slow=["n1"])
+    job = start(2, slow=["n1"], like_gb200=["n2"])
     assert await_training(job) == (0, ["n0", "n2"])
     (warning,) = job.log("node_health")
     assert "n1 has mlx5_0:1 at 100 Gb/s" in warning["text"]
@@ -109,3 +109,18 @@ def test_a_job_leaves_a_bad_path_and_waits_for_the_fabric(start, gpus):
     assert await_training(job, after=index)[1] == nodes
     stop(job)
     assert job.log("suspect") == job.log("struck") == []
+
+
+@pytest.mark.release
+def test_all_nodes_report_an_outage_in_the_words_of_libfabric(start, gpus):
+    gpus.uses_libfabric()
+    job = start(3, prefixes={"controller": [sys.executable, "-P", "-c", SHORT_OUTAGES]})
+    _, nodes = await_training(job)
+    gpus.fabric_down()
+    job.wait_log("outage")
+    reports = Counter(line["round"] for line in job.log("fault") if "NET/OFI" in line["text"])
+    assert max(reports.values()) == 3
+    failed_round = job.log("fault")[-1]["round"]
+    gpus.fabric_down(on=False)
+    assert await_training(job, after=failed_round)[1] == nodes
+    stop(job)

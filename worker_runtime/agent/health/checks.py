@@ -2,7 +2,7 @@
 
 After a fault the checks run while the ranks leave the round, so that they rarely delay the restart. During training
 only the GPUs and their ports are checked, once a minute and after a new kind of Xid, and only changes are reported
-(`updates.py`).
+(`updates.py`). `blocked_reads.py` watches the ranks' reads of files, whatever the settings are.
 """
 
 import os
@@ -16,6 +16,7 @@ from ....protocol.blocking import run_abandonable
 from ....protocol.host.notes import described
 from ....protocol.host.text import excerpt
 from ....protocol.log_events.job import CompatibilityEvent
+from ....protocol.messages.controller_agent import SlotPhase
 from ....protocol.messages.log_line import LogLine
 from ....protocol.names import NO_ROUND, Slot
 from ....protocol.reports.node_health import (
@@ -29,11 +30,13 @@ from ....protocol.reports.node_health import (
     asks_nvml,
     checks_node,
 )
-from ...shared.beat_page import W_STEP, round_of
+from ...shared.beat_page import W_PING, W_STEP, W_USES_NCCL, round_of
 from ..context import AgentContext
 from ..processes.commands import run_command
 from ..processes.rank_process import RankProcess
+from .blocked_reads import watch_reads
 from .gpus import GpuMonitor
+from .returned_ports import NcclUse, Process, ReturnedPorts
 from .updates import HealthUpdates, Progress, read_progress
 
 BARRIER_SHARE = 0.5
@@ -65,6 +68,9 @@ class NodeChecks:
         self._domain = UNKNOWN_DOMAIN
         self._ports: tuple[ActivePort, ...] | None = None
         """The active ports at the first check."""
+        self._returned_ports = ReturnedPorts()
+        self._returned: tuple[int, tuple[str, ...]] = (NO_ROUND, ())
+        """The round and the result of the latest poll of the ports."""
         self._uses_nvml = False
         self._nvml_thread = trio.CapacityLimiter(1)
         """A thread that is blocked in the driver keeps this, so that no further ones pile up."""
@@ -81,6 +87,7 @@ class NodeChecks:
 
     async def run(self) -> None:
         context = self._context
+        context.nursery.start_soon(watch_reads, context, self._processes)
         while not self._job.incarnation:  # the job's settings come from the controller
             await context.changed.wait()
         settings = self._job.settings
@@ -149,9 +156,30 @@ class NodeChecks:
     async def _watch_ports(self) -> None:
         """Poll the ports in a task of their own, so that an adapter that blocks delays no Xid event."""
         while self._uses_nvml:
-            await trio.sleep(EVENT_INTERVAL_S)
             if self._monitor is not None:
-                await run_abandonable(self._monitor.poll_ports)
+                down = await run_abandonable(self._monitor.poll_ports)
+                ports = self._returned_ports.update(down, self._read_nccl_uses(), trio.current_time())
+                self._returned = (self._job.directive.round, ports)
+            await trio.sleep(EVENT_INTERVAL_S)
+
+    def _read_nccl_uses(self) -> dict[Process, NcclUse]:
+        uses: dict[Process, NcclUse] = {}
+        for slot, local in self._context.machine.slots.items():
+            process = self._processes.get(slot)
+            if process is None or process.finished or not local.alive:
+                continue
+            words = process.beats.words
+            # Without perdure's runtime, or before it, NCCL's use does not show.
+            may_use_nccl = words[W_USES_NCCL] or local.is_unmodified or local.state.has_own_group
+            has_rank = local.phase is SlotPhase.RUNNING and local.state.round == self._job.directive.round
+            if local.phase is SlotPhase.STARTING or (has_rank and not words[W_PING]):
+                use = NcclUse.SETUP
+            elif not may_use_nccl:
+                use = NcclUse.NONE
+            else:
+                use = NcclUse.TRAINING if has_rank else NcclUse.IDLE
+            uses[slot, process.generation] = use
+        return uses
 
     def _report_changes(self) -> None:
         if self._has_new_fault:
@@ -162,7 +190,10 @@ class NodeChecks:
         ranks: dict[int, Progress] = {}
         if findings:
             ranks = self._read_progress(round, now)
-        update = self._updates.news(findings, round, ranks, now)
+        polled_round, ports = self._returned
+        if polled_round != round:  # the processes may be new
+            ports = ()
+        update = self._updates.news(findings, round, ranks, now, ports)
         if update is not None:
             self._context.link.deliver(update)
 

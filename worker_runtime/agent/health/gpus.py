@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from ....protocol.reports.node_health import UNKNOWN_DOMAIN, ActivePort, Damage, HealthFinding, Problem
-from .infiniband import nearest_ports
+from .infiniband import ports_of_gpus
 
 RECOVERY_ACTION = 230
 """NVML_FI_DEV_GET_GPU_RECOVERY_ACTION, from driver 570 on. Older versions of pynvml lack the name."""
@@ -82,7 +82,7 @@ class GpuFinding(NamedTuple):
 class Gpu:
     """The GPU with `index` in NVML's order. The constructor records the state with which later checks compare."""
 
-    def __init__(self, nvml: Any, index: int, environ: Mapping[str, str]) -> None:
+    def __init__(self, nvml: Any, index: int) -> None:
         self._nvml = nvml
         self.index = index
         self._name = f"GPU {index}"
@@ -97,7 +97,7 @@ class Gpu:
         self._nvlinks = [link for link in range(nvml.NVML_NVLINK_MAX_LINKS) if self._query("GetNvLinkState", link)]
         self._ecc_errors = self._count_ecc_errors()
         pci = self._query("GetPciInfo")
-        self.ports = nearest_ports(SYSFS, pci and pci.busId, environ.get("NCCL_IB_HCA", ""))
+        self.bus_id: str | None = pci and pci.busId
         self._events = self._call("nvmlEventSetCreate")
         self._query("RegisterEvents", nvml.nvmlEventTypeXidCriticalError, self._events)
 
@@ -143,9 +143,6 @@ class Gpu:
         else:
             yield from self._describe_memory(has_pending_row=has_pending_row)
             yield from self._check_fabric(is_used=is_used)
-        for port in self.ports:
-            for problem, text in port.check():
-                yield GpuFinding(problem, text)
 
     def _call(self, function: str, *args: object) -> Any:
         """Return the result of an NVML function, or None if it fails."""
@@ -281,7 +278,8 @@ class GpuMonitor:
 
     def __init__(self, nvml: Any, environ: Mapping[str, str], local_ranks: range) -> None:
         nvml.nvmlInit()
-        self._gpus = [Gpu(nvml, index, environ) for index in range(nvml.nvmlDeviceGetCount())]
+        self._gpus = [Gpu(nvml, index) for index in range(nvml.nvmlDeviceGetCount())]
+        self._ports = ports_of_gpus(SYSFS, [gpu.bus_id for gpu in self._gpus], environ.get("NCCL_IB_HCA", ""))
         self._devices = _cuda_devices(self._gpus, environ)
         self._local_ranks = local_ranks
 
@@ -296,6 +294,10 @@ class GpuMonitor:
         """Yield the findings. `used` has the UUID of the GPU that each local rank has last reported."""
         for gpu in self._gpus:
             yield from self._assign(gpu, gpu.check(is_used=gpu.uuid in used.values()), used)
+        for port, indices in self._ports.items():
+            findings = [GpuFinding(problem, text) for problem, text in port.check()]
+            for index in indices:
+                yield from self._assign(self._gpus[index], findings, used)
 
     def poll_events(self, used: Mapping[int, str]) -> list[HealthFinding]:
         """Take the new Xid events, and return the defects that are known without a check."""
@@ -305,16 +307,13 @@ class GpuMonitor:
             findings += self._assign(gpu, gpu.known_defects(), used)
         return findings
 
-    def poll_ports(self) -> None:
-        """Watch the ports whose flaps no counter shows. The next check reports those flaps."""
-        for gpu in self._gpus:
-            for port in gpu.ports:
-                port.poll()
+    def poll_ports(self) -> set[str]:
+        """Return the names of the watched ports that are not active. The next check reports those that went down."""
+        return {port.name for port in self._ports if not port.poll()}
 
     def active_ports(self) -> tuple[ActivePort, ...]:
-        """Return the active ports that are nearest to any GPU."""
-        described = (port.describe() for gpu in self._gpus for port in gpu.ports)
-        return tuple(dict.fromkeys(filter(None, described)))
+        """Return the watched ports that are active."""
+        return tuple(filter(None, (port.describe() for port in self._ports)))
 
     @property
     def xid_count(self) -> int:

@@ -1,15 +1,15 @@
 """Checks the InfiniBand and RoCE ports that are nearest to a GPU, through sysfs.
 
 A port counts as down only if it has been active, because healthy machines have ports without a cable. Ports that
-`NCCL_IB_HCA` leaves out are ignored, because they often serve the storage.
+`NCCL_IB_HCA` leaves out are ignored, because they often serve the storage. If no adapter shares a PCI root complex with
+a GPU, as on GB200 and in many virtual machines, each GPU may use any port, so all are watched.
 
-A flap shows in the port's `link_downed` counter. That has eight bits and stops at its maximum, which only the worst
-links reach. The state of such a port is therefore polled, and since a short flap can fall between two polls, the
-counter itself is a doubt.
+The state of a port is polled. A flap between two polls shows in its `link_downed` counter. That has eight bits and
+stops at its maximum, which only the worst links reach, so such a counter is itself a doubt.
 """
 
 import os
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 from ....protocol.reports.node_health import ActivePort, Problem
@@ -29,6 +29,7 @@ class Port:
     def __init__(self, path: Path) -> None:
         self._path = path
         self._adapter = path.parents[1].name
+        self.name = f"{self._adapter}:{path.name}"
         self._link = f"the link of {self._adapter} port {path.name}"
         self._link_downs = _read_number(path / LINK_DOWNS)
         self._was_active = False
@@ -38,10 +39,10 @@ class Port:
         self._is_checked = False
         self._read_state()
 
-    def poll(self) -> None:
-        """Read the port's state if its counter would not show a flap."""
-        if self._link_downs in (None, MOST_LINK_DOWNS):
-            self._read_state()
+    def poll(self) -> bool:
+        """Read the port's state, and return whether it is active."""
+        self._read_state()
+        return self._is_active
 
     def check(self) -> Iterator[tuple[Problem, str]]:
         """Yield whether the link went down since the last check, and whether it is down now."""
@@ -69,7 +70,7 @@ class Port:
         """Return the port's name and rate if it is active."""
         if not self._is_active:
             return None
-        return ActivePort(f"{self._adapter}:{self._path.name}", _read_number(self._path / RATE) or 0.0)
+        return ActivePort(self.name, _read_number(self._path / RATE) or 0.0)
 
     def _read_state(self) -> None:
         state = _read_number(self._path / STATE)
@@ -82,13 +83,25 @@ class Port:
         self._was_active = self._was_active or is_active
 
 
-def nearest_ports(sysfs: Path, bus_id: str | None, selection: str) -> list[Port]:
-    """Return the ports of the NICs that share the longest part of their PCI path with the GPU at `bus_id`.
+def ports_of_gpus(sysfs: Path, bus_ids: Sequence[str | None], selection: str) -> dict[Port, list[int]]:
+    """Return the ports to watch, each with the indices of its GPUs.
 
+    bus_ids: The PCI address of each GPU, if it is known.
     selection: The value of `NCCL_IB_HCA`.
     """
     adapters = sysfs / "class/infiniband"
-    ports = [port for port in sorted(adapters.glob("*/ports/*")) if _is_selected(port, selection)]
+    allowed = [path for path in sorted(adapters.glob("*/ports/*")) if _is_selected(path, selection)]
+    users: dict[Path, list[int]] = {}
+    for index, bus_id in enumerate(bus_ids):
+        for path in _nearest(sysfs, bus_id, allowed):
+            users.setdefault(path, []).append(index)
+    if not users:
+        users = {path: list(range(len(bus_ids))) for path in allowed}
+    return {Port(path): indices for path, indices in users.items()}
+
+
+def _nearest(sysfs: Path, bus_id: str | None, ports: list[Path]) -> list[Path]:
+    """Return those `ports` under the root complex of the GPU at `bus_id` that share the most of its PCI path."""
     if bus_id is None or not ports:
         return []
     # NVML pads the PCI domain to eight digits, sysfs to four.
@@ -97,8 +110,8 @@ def nearest_ports(sysfs: Path, bus_id: str | None, selection: str) -> list[Port]
     shared = {port: os.path.commonpath([gpu, (port.parents[1] / "device").resolve()]) for port in ports}
     nearest = max(shared.values(), key=len)
     if not any(part.startswith("pci") and ":" in part for part in Path(nearest).parts):
-        return []  # no NIC is under the GPU's root complex, as in virtual machines that hide the topology
-    return [Port(port) for port in ports if shared[port] == nearest]
+        return []
+    return [port for port in ports if shared[port] == nearest]
 
 
 def _is_selected(port: Path, selection: str) -> bool:

@@ -62,6 +62,8 @@ class HealthUpdates:
         self._agent = agent
         self._reported: tuple[HealthFinding, ...] = ()
         self._stalled: set[int] = set()
+        self._returned_ports: set[tuple[int, str]] = set()
+        """The returned ports of the latest update, each with its round."""
         self._fatal_since: dict[int, float] = {}
         """When the first fatal error of each local rank's GPU was seen."""
 
@@ -70,7 +72,12 @@ class HealthUpdates:
         self._reported = tuple(finding for finding in findings if finding.problem in LASTING)
 
     def news(
-        self, findings: Iterable[HealthFinding], round: int, ranks: Mapping[int, Progress], now: float
+        self,
+        findings: Iterable[HealthFinding],
+        round: int,
+        ranks: Mapping[int, Progress],
+        now: float,
+        returned_ports: tuple[str, ...] = (),
     ) -> HealthUpdate | None:
         """Return the update to send, if any. `ranks` has the progress in `round`, by local rank."""
         lasting = tuple(finding for finding in findings if finding.problem in LASTING)
@@ -89,12 +96,14 @@ class HealthUpdates:
         has_memory_error = any(each.damage is Damage.MEMORY and each not in self._reported for each in lasting)
         if is_undecided and not stalled and not has_memory_error:
             return None
-        if lasting == self._reported and stalled.keys() <= self._stalled:
+        ports_of_round = {(round, port) for port in returned_ports}
+        if lasting == self._reported and stalled.keys() <= self._stalled and ports_of_round == self._returned_ports:
             return None
+        self._returned_ports = ports_of_round
         self._reported = lasting
         self._stalled = set(stalled)
         step = max((progress.step for progress in ranks.values()), default=-1)
-        return HealthUpdate(self._agent, round, lasting, step, stalled)
+        return HealthUpdate(self._agent, round, lasting, step, stalled, returned_ports)
 
 
 def _with_fatal_error(findings: Iterable[HealthFinding]) -> list[int]:

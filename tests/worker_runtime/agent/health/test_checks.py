@@ -8,11 +8,12 @@ import pytest
 import trio
 import trio.testing
 
+from perdure.protocol.messages.controller_agent import SlotPhase
 from perdure.protocol.names import NO_ROUND
 from perdure.protocol.reports.node_health import UNKNOWN_DOMAIN, Problem
 from perdure.protocol.settings import Settings
 from perdure.worker_runtime.agent.health import checks
-from perdure.worker_runtime.shared.beat_page import W_STEP
+from perdure.worker_runtime.shared.beat_page import W_PING, W_STEP, W_USES_NCCL
 
 from .fake_nvml import NVMLError, nvml
 from .fake_nvml import counters as counters
@@ -32,7 +33,11 @@ class Node:
         sender, self.reports = trio.open_memory_channel(10)
         self.link = SimpleNamespace(deliver=sender.send_nowait)
         job = SimpleNamespace(incarnation=1, settings=Settings(), directive=self.directive)
-        self.machine = SimpleNamespace(job=job)
+        state = SimpleNamespace(has_own_group=False, round=NO_ROUND)
+        self.slot = SimpleNamespace(alive=True, phase=SlotPhase.RUNNING, is_unmodified=False, state=state)
+        self.process = SimpleNamespace(finished=False, beats=self, generation=1)
+        self.machine = SimpleNamespace(job=job, slots={"n0/0": self.slot})
+        self.nursery = SimpleNamespace(start_soon=lambda *task: None)  # test_blocked_reads.py covers that task
         self.options = SimpleNamespace(has_nvml=True, agent="n0", environ={}, local_ranks=range(1))
         self.used_gpus = {0: "GPU-aaaa"}
         self.node_checked = trio.Event()
@@ -64,7 +69,7 @@ class Node:
 
     def run(self, scenario):
         async def main():
-            processes = {"n0/0": SimpleNamespace(finished=False, beats=self)}
+            processes = {"n0/0": self.process}
             with trio.fail_after(3600):
                 async with trio.open_nursery() as nursery:
                     nursery.start_soon(checks.NodeChecks(self, {}, processes).run)
@@ -161,5 +166,70 @@ def test_a_fatal_xid_is_reported_and_delays_no_restart_although_the_driver_hangs
         with trio.fail_after(checks.EVENT_INTERVAL_S + checks.AFTER_FATAL_S):
             assert problems(await node.reports.receive()) == [Problem.BROKEN_GPU]
             assert problems(await node.fail_round()) == [Problem.BROKEN_GPU, Problem.DOUBT]
+
+    node.run(scenario)
+
+
+# ---- ports that NCCL has skipped ----------------------------------------------------------------------------------
+
+
+class Rail:
+    """The port of the node's rank."""
+
+    def __init__(self, node, counters):
+        self._node = node
+        self._state = counters[0].parents[1] / "state"
+        self._state.write_text("4: ACTIVE\n")
+
+    async def stay(self, state, seconds):
+        """Return the returned ports of the updates in that time."""
+        self._state.write_text({"up": "4: ACTIVE\n", "down": "1: DOWN\n"}[state])
+        updates = []
+        with trio.move_on_after(seconds):
+            async for update in self._node.reports:
+                updates.append(update.returned_ports)
+        return [ports for ports in updates if ports]
+
+
+def test_a_port_that_was_down_in_the_set_up_is_reported_after_a_steady_minute_and_in_each_round(node, counters):
+    rail = Rail(node, counters)
+
+    async def scenario(first):
+        await rail.stay("down", 10)
+        node.words |= {W_USES_NCCL: 1, W_PING: 1}
+        assert await rail.stay("down", 100) == []
+        assert await rail.stay("up", 50) == []
+        await rail.stay("down", 5)
+        assert await rail.stay("up", 55) == []
+        assert await rail.stay("up", 300) == [("mlx5_0:1",)]
+        node.directive.round += 1  # a restart in process
+        assert await rail.stay("up", 10) == [], "the process has no rank"
+        node.slot.state.round += 1
+        assert await rail.stay("up", 10) == [("mlx5_0:1",)]
+        node.directive.round += 1
+        node.slot.state.round += 1
+        node.process.generation += 1
+        assert await rail.stay("up", 300) == []
+
+    node.run(scenario)
+
+
+@pytest.mark.parametrize("situation", ["trains", "trains again", "is a hot spare", "uses only gloo", "has no steps"])
+def test_a_port_is_not_reported_unless_nccl_may_have_skipped_it(node, counters, situation):
+    rail = Rail(node, counters)
+
+    async def scenario(first):
+        if situation in ("trains", "trains again"):
+            node.words |= {W_USES_NCCL: 1, W_PING: 1}
+        if situation == "is a hot spare":
+            node.slot.phase = SlotPhase.AT_BARRIER
+        await rail.stay("up", 1000 if situation == "has no steps" else 10)
+        if situation == "trains again":
+            node.words[W_PING] = 0
+        await rail.stay("down", 45)
+        await rail.stay("up", 10)
+        node.slot.phase = SlotPhase.RUNNING
+        node.words |= {W_USES_NCCL: situation != "uses only gloo", W_PING: 1}
+        assert await rail.stay("up", 300) == []
 
     node.run(scenario)

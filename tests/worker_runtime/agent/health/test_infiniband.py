@@ -65,3 +65,22 @@ SLOW = ActivePort("mlx5_1:1", 2.5)
 )
 def test_only_the_nearest_port_that_nccl_may_use_is_reported(ports, selection, expected):
     assert list(GpuMonitor(nvml(), {"NCCL_IB_HCA": selection}, range(2)).active_ports()) == expected
+
+
+def test_without_a_shared_root_complex_each_gpu_has_all_ports_that_nccl_may_use(ports, tmp_path):
+    gpu = tmp_path / "bus/pci/devices/0000:1b:00.0"
+    gpu.unlink()
+    gpu.symlink_to(tmp_path / "devices/pci0008:00/0008:01:00.0")
+    assert GpuMonitor(nvml(), {"NCCL_IB_HCA": "mlx5_1"}, range(2)).active_ports() == (SLOW,)
+    monitor = GpuMonitor(nvml(), {}, range(2))
+    assert monitor.active_ports() == (FAST, SLOW)
+    (ports[1] / "state").write_text("1: DOWN\n")
+    assert [finding.index for finding in monitor.check({}) if finding.problem is Problem.LINK_DOWN] == [0, 1]
+
+
+def test_a_flap_is_seen_although_the_counter_does_not_count(ports):
+    monitor = GpuMonitor(nvml(), {}, range(2))
+    (ports[0] / "state").write_text("1: DOWN\n")
+    assert monitor.poll_ports() == {"mlx5_0:1"}
+    (ports[0] / "state").write_text("4: ACTIVE\n")
+    assert check(monitor).keys() == {Problem.LINK_FLAP}
