@@ -67,7 +67,7 @@ class EndState(str, Enum):
 class EndResult(msgspec.Struct, frozen=True, array_like=True):
     """How far one process has come.
 
-    port: At READY, the port on which the process can serve the store.
+    port: At READY, the port on which rank 0 will serve the store.
     error: At FAILED and BROKEN, the reason in one line.
     """
 

@@ -15,8 +15,8 @@ class Network:
         self._ip(f"link add {self._bridge} type bridge forward_delay 0")
         self._ip(f"addr add {self.subnet}.254/24 dev {self._bridge}")
         self._ip(f"link set {self._bridge} up")
-        for number, name in enumerate(names, 1):
-            space, outer, inner = self.space(name), self._outer(name), f"pd{self.mark}i{number}"
+        for name in names:
+            space, outer, inner = self.space(name), self._outer(name), self.interface(name)
             self._ip(f"netns add {space}")
             self._ip(f"link add {outer} type veth peer name {inner}")
             self._ip(f"link set {inner} netns {space}")
@@ -29,6 +29,18 @@ class Network:
 
     def address(self, name: str) -> str:
         return f"{self.subnet}.{self.names.index(name) + 1}"
+
+    def interface(self, name: str) -> str:
+        return f"pd{self.mark}i{self.names.index(name) + 1}"
+
+    def use_jumbo_frames(self, name: str) -> None:
+        # Without the limit, the kernel passes unsegmented packets through any MTU.
+        self._ip(f"-n {self.space(name)} link set {self.interface(name)} mtu 9000 gso_max_segs 1")
+        self._ip(f"link set {self._outer(name)} mtu 9000")
+
+    def drop_jumbo_frames(self, name: str) -> None:
+        """Give the switch port of `name` the wrong MTU. Small packets still pass, and nothing reports the others."""
+        self._ip(f"link set {self._outer(name)} mtu 1500")
 
     def prefix(self, name: str) -> list[str]:
         """Return a command prefix that runs a program in the namespace `name`."""

@@ -26,7 +26,7 @@ PATIENCE = timedelta(minutes=5)
 """Longer than the agent's deadlines. It only ends a process whose agent has been killed."""
 
 
-def _all_reduce(end: LinkEnd, port: Port, tensor: torch.Tensor) -> None:
+def _all_reduce(end: LinkEnd, port: Port | None, tensor: torch.Tensor) -> None:
     assert end.store is not None, "the second step names the store"
     store = host_store(port, *end.store) if end.rank == 0 else dist.TCPStore(*end.store, timeout=PATIENCE)
     dist.init_process_group(end.backend, store=store, rank=end.rank, world_size=2, timeout=PATIENCE)
@@ -49,20 +49,24 @@ def _result_of(end: LinkEnd, error: Exception) -> EndResult:
     return EndResult(end.link, EndState.FAILED if is_of_network else EndState.BROKEN, error=text)
 
 
+def _send(agent: socket.socket, result: EndResult) -> None:
+    agent.sendall(msgspec.json.encode(result) + b"\n")
+
+
 def _serve(agent: socket.socket) -> None:
     orders = (msgspec.json.decode(line, type=LinkEnd) for line in agent.makefile("rb"))
     end = next(orders)
     try:
         tensor = torch.ones(ELEMENTS, device=select_device(end.index, end.backend))
         tensor.sum().item()  # so that a GPU's own problem shows in this step
-        port = Port(host=os.environ.get(LISTEN_ADDRESS, ""))
-        agent.sendall(msgspec.json.encode(EndResult(end.link, EndState.READY, port.number)) + b"\n")
+        port = Port(host=os.environ.get(LISTEN_ADDRESS, "")) if end.rank == 0 else None
+        _send(agent, EndResult(end.link, EndState.READY, port.number if port else 0))
         end = next(orders)
         _all_reduce(end, port, tensor)
         result = EndResult(end.link, EndState.PASSED)
     except Exception as error:
         result = _result_of(end, error)
-    agent.sendall(msgspec.json.encode(result) + b"\n")
+    _send(agent, result)
     os._exit(0)  # the teardown of a failed communicator may hang
 
 
