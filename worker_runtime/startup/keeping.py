@@ -199,7 +199,7 @@ class Keeper:
         if name.partition(".")[0] in NEVER_KEPT:
             return present
         try:
-            spec = self._find_kept(name, search, present) or present
+            spec = self._find_kept(name, search, present) or present or self._find_editable(name)
             if spec is not None and spec.origin is not None:
                 self._found.add(os.path.abspath(spec.origin))
         except OSError:  # the working directory has been deleted
@@ -222,7 +222,7 @@ class Keeper:
         bases = [os.path.join(os.path.abspath(entry), tail) for entry in search if type(entry) is str]
         origin = origin and os.path.abspath(origin)
         for base in bases:
-            for path in (os.path.join(base, "__init__.py"), base + ".py"):
+            for path in _files_of_module(base):
                 if path == origin and path in self.kept.files:
                     return None
                 file = self.kept.files.get(path)
@@ -233,6 +233,20 @@ class Keeper:
         if present is not None:
             return None
         return self._find_namespace(name, bases)
+
+    def _find_editable(self, name: str) -> "ModuleSpec | None":
+        """Find a deleted module of `pip install -e`, whose directory setuptools may leave out of `sys.path`."""
+        for finder in sys.meta_path:
+            owner = getattr(finder, "__module__", None) or ""
+            if not owner.startswith("__editable__"):
+                continue
+            base = getattr(sys.modules.get(owner), "MAPPING", {}).get(name)
+            if base is None:
+                continue
+            for path in _files_of_module(base):
+                if path in self.kept.files and not os.path.exists(path):
+                    return external.spec_from_file_location(name, path)
+        return None
 
     def _is_added(self, path: str) -> bool:
         return path not in self.kept.files and status_of(path)[1] > self._began_ns
@@ -245,6 +259,10 @@ class Keeper:
         spec = bootstrap.ModuleSpec(name, None)
         spec.submodule_search_locations = portions
         return spec
+
+
+def _files_of_module(base: str) -> tuple[str, str]:
+    return os.path.join(base, "__init__.py"), base + ".py"
 
 
 def real_directory(script: str) -> str:

@@ -133,6 +133,18 @@ def test_a_moved_package_is_still_found(node, has_init):
     assert node.run() == "1"
 
 
+@pytest.mark.parametrize("name", ["losses.py", "losses/__init__.py"])
+def test_a_moved_module_of_an_editable_install_is_still_found(node, name):
+    editable = pytest.importorskip("setuptools.command.editable_wheel")
+    finder = editable._finder_template("project", {"losses": str(node.folder / "checkout/losses")}, {})
+    node.write("__editable___project_finder.py", finder)
+    node.write(f"checkout/{name}", "WEIGHT = 1")
+    node.write("train.py", f"__import__('__editable___project_finder').install()\n{SHOW}")
+    node.run()
+    (node.folder / "checkout").rename(node.folder / "other")
+    assert node.run() == "1"
+
+
 def test_a_script_does_not_hide_the_package_with_its_name(node):
     node.write("train/__init__.py", "WEIGHT = 1")
     node.write("train.py", "import train\nprint(train.WEIGHT)")
