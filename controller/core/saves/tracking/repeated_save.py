@@ -3,8 +3,9 @@
 The first attempt may have gone to the local tier only, or any one rank may have skipped it or failed. Only the
 controller knows, so each rank finishes its own part of the first attempt and then waits for a reply.
 
-A copy from the local tier cannot take the second attempt's place, because the trainer may have changed its state since
-the first. So it gives way (`phases/copying.py`).
+A copy from the local tier (`phases/copying.py`) cannot take the second attempt's place. A skipped attempt leaves no
+shard to copy, and neither does a failed one in a job without that tier. The trainer may also have changed its state
+since the first attempt, so a copy gives way.
 
 Both attempts have the same name. The second therefore begins only when all ranks wait, so that no report on the first
 is still to come, and when the files of the first are deleted. The ranks limit their wait to `save_timeout`.
