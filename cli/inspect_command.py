@@ -11,7 +11,7 @@ from ..controller.history.attempt import AttemptHistory, RoundHistory
 from ..controller.history.reader import HistoryReader
 from ..controller.history.records import HistoryError
 from ..controller.model.build import attempts_of_job, build_model
-from ..controller.model.types import JobModel, Remedy
+from ..controller.model.types import JobModel
 from ..controller.views.details import format_history, format_round
 from ..controller.views.json_lines import encode_round
 from ..controller.views.summary import summary
@@ -96,12 +96,7 @@ def node_advice(model: JobModel, attempt: AttemptHistory, run_dir: Path) -> str:
 
     A running job can drain only the nodes that it still has, and not all of them.
     """
-    nodes = {each.node for each in model.incidents if each.remedy is Remedy.DRAIN_NODE}
-    for round in attempt.rounds:
-        nodes.update(line.fields["node"] for line in round.logged("bad_node"))
-        for line in (*round.logged("moved"), *round.logged("not_moved")):
-            nodes.update(line.fields["nodes"])
-    nodes = set(filter(is_plain_name, nodes))
+    nodes = set(filter(is_plain_name, attempt.avoided_nodes))
     if model.end is not None:
         return f"to avoid bad nodes, pass to sbatch: --exclude={shell_word(compress(nodes))}" if nodes else ""
     assignments = attempt.assignments(attempt.rounds[-1]).values() if attempt.rounds else ()

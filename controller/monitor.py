@@ -24,6 +24,7 @@ from ..protocol.reports.round_progress import LongPass, RanksStopped, RoundProgr
 from ..protocol.reports.stacks import AgentStacks, RequestStacks
 from .core.job import Job
 from .core.policies.nodes.stragglers import is_severe
+from .core.policies.placement import spares
 from .core.policies.stops import stop_cause
 from .core.saves.ownership.framework_failures import describe_stall
 from .core.saves.tracking.lead_time import Pace
@@ -262,10 +263,10 @@ class JobMonitor:
             return None
         roster = job.roster
         period = int(at // SPARES_INTERVAL_S)
-        circumstances = job.round.index, roster.census.ready, len(roster.defective), roster.version, period
+        circumstances = job.round.index, roster.census.ready, job.nodes.version, roster.version, period
         if circumstances != self._spares_counted_for:  # counting scans all slots
             self._spares_counted_for = circumstances
-            self._spares = job.count_usable_spares()
+            self._spares = spares.count(job)
         return self._spares
 
     def _status(self, at: float) -> LiveStatus:

@@ -210,6 +210,13 @@ def test_the_package_never_draws_from_the_scripts_generator() -> None:
     assert [name for name, text in texts.items() if "import random\n" in text and draw.search(text)] == []
 
 
+def test_only_one_module_counts_hot_spares() -> None:
+    """Eleven policies once had their own count, and announced spares that never took over."""
+    counting = re.compile(r"\bhot_spares\(|\.exclusion = ")
+    found = {name_of(path) for path in files_of(*PACKAGE_FOLDERS) if counting.search(path.read_text())}
+    assert found == {"controller/core/policies/placement/spares.py", "controller/core/state/nodes.py"}
+
+
 def test_the_core_is_pure() -> None:
     wrong: list[str] = []
     for path in files_of("controller/core"):

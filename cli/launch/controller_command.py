@@ -53,7 +53,7 @@ from ...protocol.transport.wire import WireError, own_address, split_address
 from .. import configuration, early_signals
 from ..printing import print_note
 from . import joining
-from .bad_nodes import write_bad_nodes
+from .bad_nodes import bad_nodes, write_bad_nodes
 from .cluster_defaults import is_only_slurm_node, with_replacement_timeout
 from .launcher import add_job_arguments, array_element, find_job, find_node, find_run_dir
 from .private_runs import move_if_exposed
@@ -491,8 +491,7 @@ def _run_controller(
     state = memory.job.state
     if "SLURM_JOB_ID" in os.environ:
         within(TRIAL_S, functools.partial(_note_lost_agents, directory, state), None)
-    lists_nodes = "SLURM_JOB_ID" in os.environ or any(record.defect for record in state.roster.slots())
-    if lists_nodes and (why := write_bad_nodes(directory.path, state, attempt)):
+    if ("SLURM_JOB_ID" in os.environ or bad_nodes(state)) and (why := write_bad_nodes(directory.path, state)):
         print_note("controller", f"a requeue may not avoid bad nodes: {why}")
     return code
 

@@ -44,15 +44,12 @@ from .phases import (
     operator_stop,
     planned_restart,
     planning,
-    preventive_moves,
     released,
     running,
-    straggler_actions,
     tentative_restart,
-    unreliable_devices,
-    unwritable_nodes,
 )
 from .policies.diagnosis import debuggers, file_systems, hangs, learned_limits, output_timeout, stalls
+from .policies.moves import preventive_moves, straggler_actions, unreliable_devices, unwritable_nodes
 from .policies.nodes import (
     early_findings,
     early_loss,
@@ -61,6 +58,7 @@ from .policies.nodes import (
     node_replacement,
     pair_test,
     stalled_nodes,
+    standing,
     stragglers,
 )
 from .policies.processes import deaths, failed_imports, preview, process_replacement, prologue, unkillable
@@ -223,6 +221,7 @@ _IN_EVERY_PHASE = (
     Rule(evictions.decide, when=lambda job: job.evictions),
     Rule(links.shorten_grace, when=lambda job: job.links),
     Rule(debuggers.follow_prompts, when=lambda job: job.debuggers.prompting),
+    Rule(standing.review, when=lambda job: job.nodes or job.retries.exclusions or job.nodes.announced),
     # 2. Checkpoints that can no longer complete, so that no later rule waits for them.
     Rule(missed_saves.expire, when=lambda job: job.round.checkpoints.awaited or _SAVES in job.timers),
     Rule(write_policy.review_carried_writes, when=lambda job: job.saves.carried),
@@ -256,7 +255,7 @@ _REPLACE_SPENT = Rule(process_replacement.replace_spent, when=lambda job: job.ro
 _IN_ONE_PHASE: dict[JobPhase, tuple[Rule, ...]] = {
     JobPhase.FORMING: (
         Rule(links.log_newcomers, on_timer=Timer.NEWCOMERS),
-        Rule(failed_imports.decide, when=lambda job: job.failed_import),
+        Rule(failed_imports.decide, when=lambda job: job.failed_imports.undecided),
         Rule(preview.announce),
         Rule(prologue.review),
         Rule(preview.adopt_unmodified_script),
@@ -325,7 +324,6 @@ _IN_ONE_PHASE: dict[JobPhase, tuple[Rule, ...]] = {
         _reporting(risk.log_held_line, when=lambda job: job.risk.held),
         _reporting(lost_work.note_job_end, when=lambda job: not job.risk.is_passed_on),
         Rule(links.log_newcomers),
-        Rule(unwritable_nodes.avoid_suspects, when=lambda job: job.unwritable.suspects),
         Rule(unstored_attempts.judge_stop),
         Rule(last_work.decide_removal),
         Rule(ending.finish_when_stopped),

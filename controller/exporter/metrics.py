@@ -35,6 +35,8 @@ def job_metrics(model: JobModel) -> Iterator[Metric]:
     yield metric("last_progress_timestamp_seconds", "The Unix time of the latest ping.", model.progress_at)
     yield metric("world_size", "The number of ranks that train.", model.world_size)
     yield metric("hot_spares", "The number of hot spares.", model.spares)
+    standings = {name: sum(each.standing == name for each in model.nodes) for name in ("doubted", "excluded")}
+    yield metric("bad_nodes", "The number of nodes that get ranks last, or none.", standings, "standing")
     slowest = max((each.ratio for each in model.slowest), default=None)
     yield metric("slowest_rank_ratio", "The slowest rank's work time per step, divided by the median.", slowest)
 

@@ -16,6 +16,7 @@ from .records import (
     LinesOmitted,
     LiveStatus,
     LoggedLine,
+    NodeStanding,
     ProcessEnd,
     ProcessExited,
     ProgressSample,
@@ -109,6 +110,8 @@ class AttemptHistory:
         self.end: AttemptEnded | None = None
         self.phase = "forming"
         self.rank_faults = 0
+        self.nodes: tuple[NodeStanding, ...] = ()
+        """The doubted and the excluded nodes, worst first."""
         self.ending_code: int | None = None
         self.ending_reason: str | None = None
         self.ending = ""
@@ -132,6 +135,17 @@ class AttemptHistory:
     def periods(self) -> list[RoundHistory]:
         """The time before the first round, and then each round."""
         return [self.forming, *self.rounds]
+
+    @property
+    def avoided_nodes(self) -> set[str]:
+        """The nodes that a requeue avoids. Once the attempt ends, its log names all of them."""
+        avoided = {each.node for each in self.nodes if each.is_avoided}
+        for line in self.latest.logged("bad_node", "node_cleared"):
+            if line.event == "bad_node":
+                avoided.add(line.fields["node"])
+            else:
+                avoided.discard(line.fields["node"])
+        return avoided
 
     @property
     def alive_at(self) -> float:
@@ -210,6 +224,8 @@ class AttemptHistory:
     def _add_counters(self, record: JobCounters) -> None:
         self.phase = record.phase
         self.rank_faults = record.rank_faults
+        if record.nodes is not None:
+            self.nodes = record.nodes
         if record.step >= 0:
             round = self._round(record.round, record.at)
             round.step = max(round.step, record.step)

@@ -16,14 +16,19 @@ import msgspec
 from msgspec.structs import replace
 
 from ...protocol.config.knobs import show
+from ...protocol.host.text import USER_TEXT_LIMIT, shortened
 from ...protocol.log_events.faults import FaultEvent
 from ...protocol.messages.controller_agent import ExitRecord, SlotPhase, SlotState
 from ...protocol.names import AgentName
 from ...protocol.settings import KNOBS, Settings
 from ..core.job import Job
+from ..core.policies.placement import spares
 from ..core.state.blame import FaultReport, find_root_cause, is_bare_death
 from ..core.state.commands import Command, Finished, Log
+from ..core.state.doubts import Avoid, Effect
 from ..core.state.events import Attached, Event, Opened, Reported
+from ..core.state.job_state import JobState
+from ..core.state.phase import JobPhase
 from ..core.state.roster import SlotRecord
 from ..core.state.round import RoundState
 from .records import (
@@ -36,6 +41,7 @@ from .records import (
     JobCounters,
     LinesOmitted,
     LoggedLine,
+    NodeStanding,
     ProcessEnd,
     ProcessExited,
     RankFailure,
@@ -55,6 +61,9 @@ PRELIMINARY_LIMIT = 1024
 
 LINES_PER_ROUND, FAULT_LINES_PER_ROUND, LINE_INTERVAL_S = 2000, 64, 20.0
 """Each event may have this many lines in a round, and then one per interval. Failures have records of their own."""
+
+NODES_LIMIT = 64
+"""How many doubted nodes are recorded, the worst first. The log and `bad-nodes` have all that a requeue avoids."""
 
 _FAULT = FaultEvent.event_name()
 _RETURNED = SlotPhase.RETURNED
@@ -106,6 +115,8 @@ class HistoryRecorder:
         self._assignments: tuple[int, dict[SlotRecord, int], list[AssignmentRecord]] | None = None
         """The index, `rank_of` and assignments of the last round whose rank assignment was recorded."""
         self._counters: JobCounters | None = None
+        self._nodes: tuple[int, tuple[NodeStanding, ...] | None] = (-1, None if state.incarnation else ())
+        """The version of the record of the nodes, and what has been recorded about them."""
 
     def decided(self, events: Iterable[Event], commands: Iterable[Command], at: float) -> list[HistoryRecord]:
         """Return the records for `events`, which the core has answered with `commands`."""
@@ -171,9 +182,20 @@ class HistoryRecorder:
         last = self._counters
         round, step = self._returned if self._returned[0] >= 0 else (state.round.index, -1)
         now = state.phase.value, round, step, state.budget.rank_faults
-        if last is None or now != (last.phase, last.round, last.step, last.rank_faults):
-            self._counters = JobCounters(at, *now)
+        nodes = self._changed_nodes()
+        if last is None or nodes is not None or now != (last.phase, last.round, last.step, last.rank_faults):
+            self._counters = JobCounters(at, *now, nodes)
             yield self._counters
+
+    def _changed_nodes(self) -> tuple[NodeStanding, ...] | None:
+        state = self._job.state
+        version, recorded = self._nodes
+        # In an outage, thousands of nodes report one by one while the round is aborted.
+        if version == state.nodes.version or state.phase is JobPhase.ABORTING:
+            return None
+        nodes = _standings(state)
+        self._nodes = state.nodes.version, nodes
+        return None if nodes == recorded else nodes
 
     # ---- log lines --------------------------------------------------------------------------------------------
 
@@ -230,7 +252,7 @@ class HistoryRecorder:
                     yield from self._failure(each, is_final=False)
             if not each.is_entered and round.times.entered is not None:
                 each.is_entered = True
-                yield RoundEntered(at, round.index, state.count_usable_spares())
+                yield RoundEntered(at, round.index, spares.count(state))
             is_over = is_last or (round is not state.round and round is not state.closed)
             if not each.has_assignments and (each.is_entered or is_over):
                 each.has_assignments = True
@@ -356,4 +378,23 @@ def _resumed_from(round: RoundState) -> ResumedFrom | None:
     save = resume.save
     return ResumedFrom(
         save.step, save.attempt_id, save.round, resume.world_size, resume.local, resume.durable, resume.digest.hex()
+    )
+
+
+def _standings(state: JobState) -> tuple[NodeStanding, ...]:
+    """Return the nodes whose doubts affect a round or a requeue."""
+    reasons = [each for each in state.nodes.reasons() if each.effect is not Effect.NONE or each.avoid is not Avoid.NO]
+    excluded = state.nodes.nodes_with(*(reason for reason in reasons if reason.effect.excludes))
+    avoided = state.nodes_to_avoid()
+    # A node that is avoided shows the reason for that.
+    worst = list((avoided | state.nodes.worst(reasons) | avoided).items())[:NODES_LIMIT]
+    return tuple(
+        NodeStanding(
+            node,
+            standing="excluded" if node in excluded else "doubted",
+            reason=doubt.reason.name.lower(),
+            text=f"{doubt.reason.text} ({shortened(doubt.text, USER_TEXT_LIMIT)})",
+            is_avoided=node in avoided,
+        )
+        for node, doubt in worst
     )

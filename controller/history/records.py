@@ -208,13 +208,33 @@ class ProcessExited(_Record, tag="exited", frozen=True):
     exit: ProcessEnd
 
 
+class NodeStanding(msgspec.Struct, frozen=True):
+    """The worst doubt about one node; see `core/state/doubts.py`.
+
+    standing: `excluded` if a slot of the node gets no rank, and otherwise `doubted`.
+    reason: the name of the `Reason`, in lower case.
+    text: completes a sentence that begins with the node's name.
+    is_avoided: whether a requeue avoids the node.
+    """
+
+    node: str
+    standing: str
+    reason: str
+    text: str
+    is_avoided: bool
+
+
 class JobCounters(_Record, tag="counters", frozen=True):
-    """The job's phase and its rank faults so far. `step` is the highest step at which a rank returned from `round`."""
+    """The job's phase and its rank faults so far. `step` is the highest step at which a rank returned from `round`.
+
+    nodes: the worst nodes, if they have changed since the previous record.
+    """
 
     phase: str
     round: int
     step: int
     rank_faults: int
+    nodes: tuple[NodeStanding, ...] | None = None
 
 
 class ProgressSample(_Record, tag="progress", frozen=True):

@@ -72,6 +72,7 @@ def build_model(attempts: Sequence[AttemptHistory], now: float) -> JobModel:
         incidents=incidents,
         restarts=restarts_of(attempts),
         moves=tuple(list_moves(attempts)),
+        nodes=current.nodes,
         repeated_nodes=repeated_nodes,
         checkpoints=checkpoints,
         newest_checkpoints=newest,

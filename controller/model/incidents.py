@@ -19,7 +19,7 @@ from ..core.saves.trust.quarantine import RESTORE_ERROR
 from ..core.state import wording
 from ..core.state.blame import HANGS, symptom_of
 from ..core.state.diagnoses import Diagnosis
-from ..core.state.script_errors import is_bus_error, is_gpu_setup_error, lacks_memory, may_come_from_node
+from ..core.state.script_errors import is_bus_error, is_gpu_setup_error, is_own_error, lacks_memory
 from ..history.attempt import AttemptHistory, RoundHistory
 from ..history.records import LoggedLine, RankFailure
 from .timeline import IncidentCost, started_again_at
@@ -80,10 +80,12 @@ def describe_incidents(setbacks: Sequence[IncidentCost], run_dir: str) -> tuple[
     own = [cause for cause in real if not cause.peer_error and not cause.of_job]
     keys = _keys_of_bugs(setbacks)
     of_bad_steps = _actions_for_asserts(setbacks, keys) | _actions_for_batches(setbacks)
-    excused = _script_errors(own) | _failures_of_any_node(setbacks) | _shared_losses(setbacks) | set(of_bad_steps)
+    attempts = {setback.attempt for setback in setbacks}
+    avoided = {attempt: attempt.avoided_nodes for attempt in attempts}
+    script_errors = _script_errors(setbacks, avoided)
+    excused = script_errors | _failures_of_any_node(setbacks) | _shared_losses(setbacks) | set(of_bad_steps)
     by_node = Counter(cause.node for cause in own if cause not in excused)
     places = Counter(keys[cause] for cause in real if cause.place)
-    attempts = {setback.attempt for setback in setbacks}
     has_peers = len({cause.node for cause in own}) > 1 or any(map(_has_several_agents, attempts))
     repeated = {node: count for node, count in by_node.most_common() if count > 1 and has_peers}
     nodes_at: dict[tuple[str, int], set[str]] = {}
@@ -108,7 +110,7 @@ def describe_incidents(setbacks: Sequence[IncidentCost], run_dir: str) -> tuple[
         kind = FaultKind(cause.kind)
         times = places[keys[cause]]
         has_moved = len(nodes_at[cause.place, keys[cause].stretch]) > 1
-        is_bug = times > 1 and kind not in _NODE_KINDS and (has_moved or not has_peers)
+        is_bug = times > 1 and kind not in _NODE_KINDS and (has_moved or not has_peers or cause in script_errors)
         if cause.peer_error:
             return Remedy.FIX_OTHER_CAUSE, "check the network, because no rank failed by itself"
         if action := of_bad_steps.get(cause) or _action_for_hang(setback) or _action_for_data(cause):
@@ -122,13 +124,21 @@ def describe_incidents(setbacks: Sequence[IncidentCost], run_dir: str) -> tuple[
         if is_bug:
             return Remedy.FIX_OTHER_CAUSE, f"fix the program, which failed {times} times at this place"
         if cause.node in repeated and not cause.of_job and cause not in excused:
-            node = shell_word(cause.node)
-            how = f"perdure drain {node} --run-dir {run_dir}" if run_dir else f"pass --exclude={node} to sbatch"
-            return Remedy.DRAIN_NODE, f"drain the node, which failed {repeated[cause.node]} times: {how}"
+            is_bad = cause.node in avoided[setback.attempt] or kind in _REMEDIES
+            return _advice_for_node(cause.node, repeated[cause.node], run_dir, is_bad=is_bad)
         action = f"{_ACTIONS[kind]}, or raise the timeout" if cause.timeout else _ACTIONS[kind]
         return _REMEDIES.get(kind, Remedy.INVESTIGATE), action
 
     return tuple(_incident(setback, *advise(setback)) for setback in setbacks), repeated
+
+
+def _advice_for_node(node: str, count: int, run_dir: str, *, is_bad: bool) -> tuple[Remedy, str]:
+    """Return the advice for a node that has caused several incidents. is_bad: the controller has blamed it too."""
+    if not is_bad:
+        return Remedy.INVESTIGATE, f"have the node checked, which failed {count} times"
+    node = shell_word(node)
+    how = f"perdure drain {node} --run-dir {run_dir}" if run_dir else f"pass --exclude={node} to sbatch"
+    return Remedy.DRAIN_NODE, f"drain the node, which failed {count} times: {how}"
 
 
 class _BugKey(NamedTuple):
@@ -321,20 +331,17 @@ def _skipped_steps(setbacks: Sequence[IncidentCost]) -> set[int]:
     return skipped
 
 
-def _script_errors(causes: Sequence[RankFailure]) -> set[RankFailure]:
+def _script_errors(setbacks: Sequence[IncidentCost], avoided: dict[AttemptHistory, set[str]]) -> set[RankFailure]:
     """Return the exceptions and exits that are no evidence against their node, whatever else has failed there.
 
-    An error is evidence if it names a device, a file system or a network, or if it has recurred on only one node.
+    That such an error recurs on one node proves nothing, because a rank stays on its node. It counts only if the
+    controller has tried a hot spare, and has blamed the node.
     """
-    alike: dict[str, list[RankFailure]] = {}
-    for cause in causes:
-        fault = as_fault(cause)
-        if fault.kind in (FaultKind.EXCEPTION, FaultKind.EXIT) and not may_come_from_node(fault):
-            alike.setdefault(fault.signature, []).append(cause)
     errors: set[RankFailure] = set()
-    for failures in alike.values():
-        if len(failures) == 1 or len({failure.node for failure in failures}) > 1:
-            errors.update(failures)
+    for setback in setbacks:
+        cause = _cause(setback)
+        if cause is not None and is_own_error(as_fault(cause)) and cause.node not in avoided[setback.attempt]:
+            errors.add(cause)
     return errors
 
 

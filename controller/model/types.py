@@ -13,6 +13,7 @@ job, so it never runs on the controller's loop. The model covers all attempts si
       incidents    [Incident]      root cause, stacks, cost and recommended action
       restarts     [Restart]       the parts of each restart, its slowest rank and advice
       moves        [Move]          each preventive move, with its reason and cost
+      nodes        [NodeStanding]  the doubted and the excluded nodes
       checkpoints  [SavedStep]     each complete checkpoint on each tier; see also `newest_checkpoints`
       resumes      [CheckedResume] the result of each resume; see also `exactness`
       goodput      Goodput         the wall time by `Part`, in total and as a timeline
@@ -31,7 +32,7 @@ import msgspec
 from ...protocol.exactness import NO_EVIDENCE, Exactness, ResumeResult
 from ...protocol.host.text import shortened
 from ...protocol.reports.restart_times import RestartPart
-from ..history.records import AttemptEnded, RankTimes, RecordsLost, SlowRank, WorkAtRisk
+from ..history.records import AttemptEnded, NodeStanding, RankTimes, RecordsLost, SlowRank, WorkAtRisk
 
 MAX_POINTS = 2000
 MAX_COLUMNS = 240
@@ -360,6 +361,8 @@ class JobModel(msgspec.Struct, frozen=True, kw_only=True):
     heat_map: tuple[RankTimes, ...]
     gaps: tuple[RecordsLost, ...]
     moves: tuple[Move, ...] = ()
+    nodes: tuple[NodeStanding, ...] = ()
+    """The nodes that the current attempt doubts or excludes, worst first."""
     requests: tuple[tuple[float, str], ...] = ()
     """The time and the outcome of the operators' requests, except for stops and planned restarts."""
     quoted_run_dir: str = ""

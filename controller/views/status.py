@@ -53,6 +53,9 @@ def _rows(model: JobModel) -> Iterator[tuple[str, str]]:
         yield "warning", remark
     yield "step", _step(model)
     yield "ranks", f"{model.world_size}, and {counted(model.spares, 'hot spare')}"
+    for each in model.nodes[:NODES]:
+        avoided = "; a requeue avoids it" if each.is_avoided else ""
+        yield each.standing, f"{each.node} {shortened(each.text, REASON_WIDTH)}{avoided}"
     if len(model.slowest) > 1:
         slowest = (f"{each.rank} ({each.slot}) {each.ratio:.2f}x" for each in model.slowest)
         yield "slowest", f"{', '.join(slowest)} the median work time"
@@ -140,6 +143,7 @@ def status_record(model: JobModel) -> dict[str, Any]:
         "incidents": [incident.facts() for incident in model.incidents[-RECENT_INCIDENTS:]],
         "move_count": len(model.moves),
         "moves": model.moves[-RECENT_INCIDENTS:],
+        "nodes": model.nodes,
         "repeated_nodes": dict(list(model.repeated_nodes.items())[:NODES]),
         "gap_count": len(model.gaps),
     }

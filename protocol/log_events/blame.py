@@ -10,7 +10,7 @@ class TracebackEvent(LogEvent, tag="traceback", frozen=True):
 
 
 class BadNodeEvent(LogEvent, tag="bad_node", frozen=True, kw_only=True):
-    """The job ends because one node keeps failing or is slow.
+    """The job ends, and the next attempt should avoid a node. The message has the evidence.
 
     Action: Exclude the node from the next submission, as a requeue does.
     """
@@ -69,9 +69,9 @@ class UnwritableNodeEvent(LogEvent, tag="unwritable_node", frozen=True, kw_only=
 
 
 class NodeClearedEvent(LogEvent, tag="node_cleared", frozen=True, kw_only=True):
-    """A failure has recurred without the node that was excluded for it.
+    """A doubt about a node is refuted, as when its failure has recurred without it. This takes back a `bad_node`.
 
-    Action: Check the code and the data.
+    Action: If the failure continues, check the code and the data.
     """
 
     node: str

@@ -1,6 +1,6 @@
 """What an agent's health check has found.
 
-`controller/core/policies/nodes/node_health.py` acts on a `NodeHealth`, and `controller/core/phases/preventive_moves.py`
+`controller/core/policies/nodes/node_health.py` acts on a `NodeHealth`, and `policies/moves/preventive_moves.py`
 on a `HealthUpdate`.
 """
 

@@ -4,19 +4,21 @@ import json
 
 import pytest
 
-from perdure.cli.launch.bad_nodes import FILE_NAME, bad_nodes, write_bad_nodes
+from perdure.cli.launch.bad_nodes import FILE_NAME, write_bad_nodes
 from perdure.cli.main import main
 from perdure.controller.core.state.events import LinkLost
+from perdure.controller.history.reader import HistoryReader
 from perdure.controller.history.recorder import HistoryRecorder
 from perdure.controller.journal.run_directory import RunDirectory
+from perdure.controller.model.build import build_model
 from perdure.protocol.faults import FaultKind
 from perdure.protocol.names import AgentName
 
 from ..controller.core.agents.outages import cut, running_job
 from ..controller.core.harness_with_saves import SavingHarness
-from ..controller.core.phases import test_preventive_moves as moves
-from ..controller.core.phases.test_straggler_actions import find, running
-from ..controller.core.policies.failing_nodes import fail_on, fail_to_the_end, started
+from ..controller.core.policies.failing_nodes import fail, fail_on, fail_to_the_end, started
+from ..controller.core.policies.moves import test_preventive_moves as moves
+from ..controller.core.policies.moves.test_straggler_actions import find, running
 from ..controller.synthetic_history import Past
 
 
@@ -31,7 +33,7 @@ def write_history(core, run_dir):
 def assert_avoided(core, run_dir, capsys, nodes):
     write_history(core, run_dir)
     RunDirectory(run_dir).write_exit_status(93, "ended")
-    assert write_bad_nodes(run_dir, core.state, 1) == ""
+    assert write_bad_nodes(run_dir, core.state) == ""
     file = run_dir / FILE_NAME
     assert (file.read_text().split() if file.exists() else []) == nodes
     assert main(["inspect", str(run_dir)]) == 0
@@ -41,6 +43,7 @@ def assert_avoided(core, run_dir, capsys, nodes):
 def test_a_straggler_that_has_stopped_the_job_is_avoided(tmp_path, capsys):
     core = running(on_straggler="stop")
     find(core)
+    core.stop_at_once()
     assert_avoided(core, tmp_path, capsys, ["host1"])
 
 
@@ -51,6 +54,42 @@ def test_a_node_is_avoided_unless_another_has_had_the_same_crash(tmp_path, capsy
     assert_avoided(core, tmp_path, capsys, nodes)
 
 
+@pytest.mark.parametrize(("spares", "step", "nodes"), [(0, 5, []), (1, 5, []), (1, 50, ["host1"])])
+def test_the_scripts_own_error_makes_a_node_bad_only_after_progress_without_it(tmp_path, capsys, spares, step, nodes):
+    core = started(spares)
+    fail_on(core, "n1", error="RuntimeError", message="RuntimeError: the tracker has no API key")
+    if spares:
+        assert core.seats[2:] == ["n2/0", "n2/1"]
+        core.report("n0/0", step=step)
+        core.stop_at_once(75, "the time limit")
+    assert_avoided(core, tmp_path, capsys, nodes)
+    assert [command.fields["node"] for command in core.commands if getattr(command, "event", "") == "bad_node"] == nodes
+    incidents = build_model(HistoryReader(tmp_path).read(), 0.0).incidents
+    assert {incident.remedy.blames_node for incident in incidents} == {bool(nodes)}
+
+
+def test_faults_with_progress_between_them_make_no_node_bad(tmp_path, capsys):
+    core = started()
+    for step in (10, 20, 30):
+        core.report("n0/0", step=step)
+        fail(core, [2], kind=FaultKind.SIGNAL, code=11)
+    core.stop_at_once(75, "the time limit")
+    assert_avoided(core, tmp_path, capsys, [])
+
+
+def test_the_status_shows_each_nodes_standing(tmp_path, capsys):
+    core = moves.training(spares=0)
+    moves.find(core, "n0", moves.ROW)
+    moves.find(core, "n1", moves.RESET)
+    write_history(core, tmp_path)
+    main(["status", "--json", str(tmp_path)])
+    nodes = json.loads(capsys.readouterr().out)["nodes"]
+    found = [(each["node"], each["standing"], each["reason"], each["is_avoided"]) for each in nodes]
+    assert found == [("host1", "doubted", "failing_gpu", True), ("host0", "doubted", "minor", False)]
+    main(["status", str(tmp_path)])
+    assert "host1 has a failing GPU" in capsys.readouterr().out
+
+
 def test_a_requeue_does_not_avoid_nodes_that_have_stayed_silent_together(tmp_path):
     core = running_job(max_rank_faults=None)
     cut(core, "n1", "n2")
@@ -58,7 +97,7 @@ def test_a_requeue_does_not_avoid_nodes_that_have_stayed_silent_together(tmp_pat
     core.gate("n0/0")
     assert core.ending
     write_history(core, tmp_path)
-    assert write_bad_nodes(tmp_path, core.state, 1) == ""
+    assert write_bad_nodes(tmp_path, core.state) == ""
     assert not (tmp_path / FILE_NAME).exists()
 
 
@@ -71,8 +110,9 @@ def test_an_outage_excuses_only_the_nodes_that_were_silent(tmp_path, agent, node
     core.wait()
     core.settle()
     assert (core.index, core.state.budget.rank_faults) == (1, 0)
+    core.stop_at_once()
     write_history(core, tmp_path)
-    write_bad_nodes(tmp_path, core.state, 1)
+    write_bad_nodes(tmp_path, core.state)
     file = tmp_path / FILE_NAME
     assert (file.read_text().split() if file.exists() else []) == nodes
 
@@ -81,7 +121,7 @@ def test_a_requeue_avoids_a_failing_gpu_on_which_the_ranks_have_stayed():
     core = moves.training(spares=0)
     moves.find(core, "n0", moves.ROW)
     moves.find(core, "n1", moves.RESET)
-    assert bad_nodes(core.state, ()) == ["host1"]
+    assert list(core.state.nodes_to_avoid()) == ["host1"]
 
 
 def test_the_history_counts_no_excluded_node_as_hot_spares(tmp_path, capsys):
@@ -112,6 +152,6 @@ def test_the_node_that_is_missed_first_is_not_blamed_for_a_killed_step(tmp_path,
     for agent in lost[1:]:
         core.do(LinkLost(AgentName(agent), dead=True))
     write_history(core, tmp_path)
-    write_bad_nodes(tmp_path, core.state, 1)
+    write_bad_nodes(tmp_path, core.state)
     file = tmp_path / FILE_NAME
     assert (file.read_text().split() if file.exists() else []) == nodes

@@ -14,6 +14,7 @@ import msgspec
 import pytest
 
 from perdure.cli.main import main
+from perdure.controller.core.policies.placement.spares import hot_spares
 from perdure.controller.core.state.events import InventoryReceived, SavesReported, StopAsked
 from perdure.controller.core.state.phase import Timer
 from perdure.controller.exporter.notifications import NotificationFinder
@@ -103,7 +104,7 @@ def test_an_excluded_process_is_not_a_hot_spare(watch, is_excluded, spares):
     job.opened()
     job.attached()
     if is_excluded:
-        job.job.state.leave_out(job.job.state.reserves, "it keeps failing")
+        job.job.state.exclude(hot_spares(job.job.state), "it keeps failing")
     job.entered(0, 0, 1)
     assert job.model().spares == spares
 
@@ -114,7 +115,7 @@ def test_a_spare_that_is_excluded_during_a_round_leaves_the_status(watch):
     job.attached()
     job.entered(0, 0, 1)
     assert job.model().spares == 1
-    job.job.state.leave_out(job.job.state.reserves, "it keeps failing")
+    job.job.state.exclude(hot_spares(job.job.state), "it keeps failing")
     job.wait(SPARES_INTERVAL_S)
     assert job.model().spares == 0
 

@@ -10,6 +10,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from perdure.controller.core.job import Job as Core
+from perdure.controller.core.policies.placement.spares import hot_spares
 from perdure.controller.journal.format import JournalError
 from perdure.controller.journal.journal import read_records
 from perdure.controller.journal.replay import decode_entry, replay
@@ -56,7 +57,7 @@ def phase_of(job: Job) -> str:
 def reserves(job: Job) -> set[str]:
     """Return the slots of the hot spares."""
     core = core_of(job)
-    return set() if core is None else {str(record.slot) for record in core.state.reserves}
+    return set() if core is None else {str(record.slot) for record in hot_spares(core.state)}
 
 
 def wait_phase(job: Job, phase: str) -> None:

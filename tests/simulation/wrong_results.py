@@ -199,7 +199,7 @@ class Owner:
         if self.settings.granularity == "node":
             nodes = {record.node for record in job.roster.slots() if record.slot in guilty}
             guilty |= {record.slot for record in job.roster.slots() if record.node in nodes}
-        left_out = {record.slot for record in job.roster.slots() if record.suspect}
+        left_out = {record.slot for record in job.roster.slots() if record.is_excluded}
         assert left_out <= guilty, f"{left_out} is left out, and {guilty} should be"
 
     def _expected(self, before: Case | None) -> tuple[int, Diagnosis]:

@@ -1,4 +1,4 @@
-"""Answers the controller's `WriteTest`; see `controller/core/phases/unwritable_nodes.py`.
+"""Answers the controller's `WriteTest`; see `policies/moves/unwritable_nodes.py`.
 
 The agent makes the test, because a job in which only Megatron writes checkpoints has no checkpoint daemon.
 """

@@ -31,6 +31,7 @@ from ..saves.risk import standby_history
 from ..saves.tiers import shard_replication
 from ..saves.tracking import extras
 from ..state.commands import SendDirective
+from ..state.doubts import Reason
 from ..state.job_state import JobState
 from ..state.phase import ENDING, JobPhase
 from ..state.roster import AgentRecord
@@ -370,7 +371,7 @@ def _sweeps(job: JobState, agent: AgentRecord) -> tuple[Sweep, ...]:
     ours = [record for record in job.saves.records.values() if record.save.attempt_id == job.attempt_id]
     sweeps: list[Sweep] = []
     first = first_rank(job)
-    if first is None or first.lost or not first.attached or first.node in job.unwritable.suspects:
+    if first is None or first.lost or not first.attached or job.nodes.has(first.node, Reason.UNWRITABLE):
         first = first_writable(job)
     if job.settings.save is not None and first is agent:
         complete = [record for record in ours if record.durable.complete and not record.durable.dropped]

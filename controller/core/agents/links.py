@@ -51,7 +51,7 @@ def attached(job: JobState, event: Attached) -> None:
         job.log(AgentLostEvent(text, level="error", host=known.host))
     agent, replaced = job.roster.admit(hello)
     kept_code.on_agent(job, agent.name, hello.launch)
-    job.preventive.forget(replaced)
+    job.nodes.forget(replaced)
     orders.agent_attached(job, agent, is_new=known is not agent)
     intake.lose_slots(job, replaced, FaultKind.AGENT_LOST, f"agent {agent.name} was replaced by another process")
     job.links.pop(agent.name, None)

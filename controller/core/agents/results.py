@@ -6,8 +6,9 @@ from ....protocol.reports.checked_step import CheckedStep, Rejection, StageRole
 from ..saves.trust import certification
 from ..state import wording
 from ..state.diagnoses import CASES_KEPT, Case, CaseKey, Diagnosis, RejectedStep, begin, follow
+from ..state.doubts import Reason
 from ..state.job_state import JobState
-from ..state.roster import LeftOut, SlotRecord
+from ..state.roster import SlotRecord
 
 MAY_BE_FAULTY = "may be faulty"
 """Ends the description of the suspects that have kept their devices. The advice of `perdure inspect` seeks it."""
@@ -75,7 +76,7 @@ def _outcome(case: Case, found: Rejection | None) -> _Outcome:
 
 
 def _collect(job: JobState, record: SlotRecord, checked: CheckedStep) -> None:
-    """Keep the rank's rejected results until `phases/unreliable_devices.py` counts them."""
+    """Keep the rank's rejected results until `policies/moves/unreliable_devices.py` counts them."""
     counts = job.diagnoses.counts
     key = checked.round, checked.step
     if key == counts.last_counted:
@@ -112,7 +113,7 @@ def readmit_cleared(job: JobState) -> None:
     stay = {case.slot for case in cases if case.is_open or case.diagnosis is Diagnosis.PERSISTENT}
     for record, suspected in list(job.diagnoses.left_out.items()):
         if suspected.isdisjoint(stay):
-            record.left_out -= {LeftOut.DOUBTED if record.slot in suspected else LeftOut.SLOW}
+            job.nodes.clear(Reason.WRONG_RESULTS if record.slot in suspected else Reason.NEIGHBOUR, [record])
             del job.diagnoses.left_out[record]
 
 

@@ -26,6 +26,7 @@ from ..policies.placement.segments import count_usable
 from ..saves import orders
 from ..state import wording
 from ..state.blame import RootCause, Strength
+from ..state.doubts import Reason
 from ..state.events import NodesDown, Silent
 from ..state.job_state import JobState
 from ..state.phase import ENDING, Timer
@@ -36,8 +37,6 @@ from . import intake, sizing
 RECONNECT_S = 15.0
 """How long an agent may need to reconnect once its network is back."""
 
-EXPLAINED_LIMIT = 100
-"""How many rounds are remembered whose failure an outage explains."""
 
 FREE_ROUNDS = 3
 """How many rounds may fail through such outages without a new step, before they count as failures."""
@@ -165,7 +164,7 @@ def _can_go_on(job: JobState, *, without: Collection[AgentRecord] = (), counting
     settings = job.settings
     nodes = {agent.node for agent in without}
     slots = [record for record in job.roster.remaining(settings.granularity) if record.node not in nodes]
-    slots += [record for agent in counting if agent.lost for record in agent.slots.values() if not record.suspect]
+    slots += [record for agent in counting if agent.lost for record in agent.slots.values() if not record.is_excluded]
     usable = count_usable(slots, settings.segment_size)
     try:
         world_size(usable, sizing.largest(job) or None, sizing.smallest(job), *job.script.size_rules(settings))
@@ -279,11 +278,9 @@ def excuses(job: JobState, blame: RootCause) -> bool:
     reports = (blame.cause, *blame.companions)
     if any(report.strength is Strength.CULPRIT and report.fault.kind not in _LOST for report in reports):
         return False
-    silence.explained_rounds[job.round.index] = set(silence.returned_nodes)
-    if len(silence.explained_rounds) > EXPLAINED_LIMIT:
-        del silence.explained_rounds[min(silence.explained_rounds)]
-    if silence.excused_step != job.budget.reached:
-        silence.excused_step = job.budget.reached
+    job.nodes.clear(Reason.LOST, silence.returned_nodes)
+    if silence.excused_since is None or job.has_advanced(silence.excused_since):
+        silence.excused_since = job.progress
         silence.excused_count = 0
     silence.excused_count += 1
     return silence.excused_count <= FREE_ROUNDS

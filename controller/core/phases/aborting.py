@@ -1,34 +1,28 @@
-"""The ABORTING phase: waits for all ranks to leave the failed round, finds its root cause and charges the budgets."""
+"""The ABORTING phase: waits for all ranks to leave the failed round, finds its root cause and responds to it."""
 
-from ....protocol.exit_codes import POLICY_CODES, ExitCode
-from ....protocol.faults import REFUSAL, UNWRITABLE_SAVE, ExpiredTimeout, FaultKind
-from ....protocol.log_events.blame import TracebackEvent
+from ....protocol.exit_codes import POLICY_CODES
+from ....protocol.faults import ExpiredTimeout, FaultKind
 from ....protocol.log_events.faults import RestartModeEvent
-from ..agents import intake, silent_nodes, sizing
+from ..agents import intake, sizing
 from ..policies import round_summary
-from ..policies.diagnosis import debuggers, file_systems, hangs, learned_limits
-from ..policies.nodes import bad_ports, node_health, sit_outs, stalled_nodes
-from ..policies.placement import resizing
-from ..policies.processes import editions, failed_imports, process_replacement, unkillable
-from ..policies.results import rerun_elsewhere, resume_checks, suspects
-from ..policies.retries import bad_steps, escalation, giving_up, optional_parts, stage_warm_up, teardown_hangs
+from ..policies.diagnosis import file_systems, hangs
+from ..policies.nodes import bad_ports, node_health, stalled_nodes, standing
+from ..policies.processes import process_replacement, unkillable
+from ..policies.results import resume_checks, suspects
+from ..policies.retries import optional_parts, stage_warm_up
 from ..policies.stops import stopping
 from ..saves import ledger
-from ..saves.after_fault import carried_writes, standbys, write_policy
+from ..saves.after_fault import standbys, write_policy
 from ..saves.resume import restores
 from ..saves.risk import standby_history
 from ..saves.trust import certification, quarantine
-from ..state import node_checks, wording
-from ..state.blame import RootCause, is_bare_death
+from ..state import node_checks
+from ..state.blame import is_bare_death
 from ..state.job_state import JobState
-from ..state.phase import ENDING, JobPhase, Timer
+from ..state.phase import JobPhase, Timer
 from ..state.roster import LEAVING, SlotStatus
 from ..state.round import RoundState
-from ..state.script_errors import cannot_restore, is_bug, is_deterministic_error
-from . import last_work, operator_rollback, planning
-
-TRACEBACK_LINES = 100
-"""The most lines of a traceback that the console gets. `perdure inspect` shows all."""
+from . import last_work, planning, responses
 
 
 def on_barrier_timeout(job: JobState) -> bool:
@@ -79,6 +73,7 @@ def close_when_all_left(job: JobState) -> bool:
     stage_warm_up.confirm_failure(job)
     write_policy.check_rescue(job)
     standbys.check(job)
+    standing.note_cause(job, round.faults.attribute())
     if job.stop.request is not None:
         resume_checks.note_corruption(job)
         return stopping.end(job)
@@ -86,7 +81,10 @@ def close_when_all_left(job: JobState) -> bool:
         round_summary.log_running(job)  # it failed before all ranks had entered, so log the previous recovery now
     job.closed = round
     standby_history.note_round(job)  # now, because the job may end or be killed before its next round
-    has_ended = _charge_failure(job, round)
+    certification.drop_uncertified(job)
+    resume_checks.note_corruption(job)
+    restores.note_faults(job)
+    has_ended = responses.respond(job, round.faults.attribute())
     if has_ended:
         last_work.note_suspects(job)
         quarantine.lift(job, "the job got no further without it")
@@ -149,82 +147,3 @@ def _has_deliberate_exit(round: RoundState) -> bool:
     """Whether a rank has exited with one of the codes by which a trainer ends the job."""
     faults = (report.fault for report in round.faults.reports.values())
     return any(fault.kind is FaultKind.EXIT and fault.code in POLICY_CODES for fault in faults)
-
-
-def _charge_failure(job: JobState, round: RoundState) -> bool:
-    """Charge the job's failure budgets for a round whose ranks have all left. Return whether the job ends."""
-    certification.drop_uncertified(job)
-    resume_checks.note_corruption(job)
-    restores.note_faults(job)
-    if debuggers.end_if_quit(job):
-        return True
-    blame = round.faults.attribute()
-    cause = blame.cause.fault
-    is_retry = cause.kind is FaultKind.RESUME_DIFFERS or optional_parts.grant_free_restart(job, cause)
-    is_excused = is_retry or carried_writes.excuses(job, cause) or resizing.return_to_saved_size(job, cause)
-    is_excused = is_excused or silent_nodes.excuses(job, blame)
-    is_excused = is_excused or editions.go_back_after_round(job, cause)
-    is_move = cause.error == UNWRITABLE_SAVE
-    if is_excused or is_move or job.budget.excuses(cause) or operator_rollback.undo_if_to_blame(job, blame):
-        # Mark all ranks as charged, so that `planning.py` does not charge this round's late reports either.
-        round.faults.charged = round.size
-        return False
-    restored_step = None
-    if quarantine.follows_restore(round, cause):
-        restored_step = round.resumed_step
-    quarantine.note_progress(job)
-    sit_outs.note_round(job, blame)
-    worked_s = job.budget.spend(round, job.settings, restored=restored_step)
-    _log_victims_traceback(job, blame)
-    job.retries.failed(cause.step, worked_s)
-    learned_limits.discard_after_hang(job, cause)
-    too_many_faults = job.budget.spend_more(blame.culprit_count, job.settings)
-    round.faults.charged = blame.culprit_count
-    return _end_or_choose_remedy(job, blame, too_many_faults)
-
-
-def _log_victims_traceback(job: JobState, blame: RootCause) -> None:
-    """Log the traceback of a root cause that looks like a victim, because such a rank prints none itself."""
-    cause = blame.cause.fault
-    if not cause.peer_error or cause.kind is not FaultKind.EXCEPTION or job.round.is_unmodified_script:
-        return
-    if "Traceback" not in cause.detail or job.budget.has_recurred(cause):
-        return
-    # The console shows only the first line of an event. torch's native frames would displace those of the script.
-    lines = [line for line in cause.detail.splitlines() if line.strip() and not line.startswith("frame #")]
-    for line in lines[-TRACEBACK_LINES:]:
-        job.log(TracebackEvent(line, level="warning", rank=blame.cause.rank, slot=cause.slot))
-
-
-def _end_or_choose_remedy(job: JobState, blame: RootCause, too_many_faults: str) -> bool:
-    """End the job if no restart is allowed or can help, or else choose what to try next. Return whether it ends."""
-    cause = blame.cause.fault
-    if cannot_restore(cause):
-        why = f"{wording.root_cause(blame)}; not retried, and no checkpoint was changed:\n{cause.detail}"
-        return job.end(ExitCode.FAILED if cause.error == REFUSAL else ExitCode.STATE_MISMATCH, why)
-    if not too_many_faults and failed_imports.leave_node_after_round(job, blame):
-        return job.phase in ENDING
-    # Once the job has worked, the type of an error no longer shows that a retry is useless.
-    if not job.budget.sound and is_deterministic_error(cause):
-        code = cause.code if cause.kind is FaultKind.EXIT else ExitCode.FAILED
-        record = job.round.assignments.get(blame.cause.rank)
-        advice = "" if record is None else record.agent.import_advice
-        return job.end(code, wording.hopeless(cause, blame.cause.rank, import_advice=advice), timeout=cause.timeout)
-    bad_steps.note_assert(job, blame)
-    bad_steps.advise_reruns_once(job, blame)
-    if teardown_hangs.end_if_repeated(job, blame) or bad_steps.end_if_deadlocked_again(job, blame):
-        return True
-    if too_many_faults:
-        why = f"{too_many_faults}; last: {wording.root_cause(blame)}"
-        return job.end(ExitCode.BUDGET_SPENT, why, timeout=cause.timeout)
-    if job.round.validation.unaccepted:
-        if rerun_elsewhere.choose_remedy(job, job.round, cause):
-            return True
-        return giving_up.end_if_out_of_restarts(job, blame)
-    if job.settings.num_in_job_restarts == 0:
-        job.root_cause = wording.root_cause(blame)
-        why = f"{job.root_cause}; no restart is allowed (num_in_job_restarts=0)"
-        return job.end(ExitCode.BUDGET_SPENT, why, retry=not is_bug(cause, repeated=False), timeout=cause.timeout)
-    if file_systems.explains(job, blame):
-        return file_systems.end_if_repeated(job, blame) or giving_up.end_if_out_of_restarts(job, blame)
-    return escalation.escalate(job, blame)

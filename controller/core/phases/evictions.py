@@ -15,13 +15,13 @@ from collections.abc import Iterable
 from msgspec.structs import replace
 
 from ....protocol.names import AgentName
+from ..policies.moves import plans
 from ..policies.stops import stopping
 from ..state import wording
 from ..state.events import StopAsked
 from ..state.job_state import JobState
 from ..state.phase import ENDING, JobPhase, Timer
 from ..state.roster import ALIVE, AgentRecord, SlotRecord
-from . import planned_restart
 
 GATHER_S = 1.0
 """How long after the first eviction the other agents may still get their signal and count as one stop request."""
@@ -69,7 +69,7 @@ def decide(job: JobState) -> bool:
     why = f"SIGTERM to {'agent' if len(leaving) == 1 else 'agents'} {wording.listing(agent.name for agent in leaving)}"
     are_gone = (agent.lost or agent.evicted or agent.drained for agent in roster.agents.values())
     if job.stop.request is None and not all(are_gone):
-        refusal = planned_restart.plan_eviction(job, why, out)
+        refusal = plans.plan_eviction(job, why, out)
         if not refusal:
             job.leaving += [agent.name for agent in leaving]
             _end_processes(job, (record for record in out if record.rank is None), why)

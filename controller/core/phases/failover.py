@@ -16,6 +16,7 @@ from ..saves.risk import standby_history
 from ..saves.tiers import shard_replication
 from ..saves.tracking import progress
 from ..state.commands import Refuse
+from ..state.doubts import Reason
 from ..state.events import Attached, Opened
 from ..state.job_state import STOP_GRACE_S, JobState
 from ..state.phase import IN_THE_FUNCTION, JobPhase, Timer
@@ -49,6 +50,8 @@ def on_opened(job: JobState, event: Opened) -> None:
         job.origin = event.wall
         past = event.past
         job.retries.follow(past)
+        for age, node in enumerate(past.benched, start=1):
+            job.doubt(Reason.SAT_OUT, [node], "in an earlier attempt", weight=-age)
         job.budget.inherit(past.rank_faults, past.restarts or past.carried_restarts, past.certain_progress)
         job.speeds.inherited_stop_s = job.speeds.next_stop_s = past.stop_s
         job.speeds.is_measured = past.is_measured

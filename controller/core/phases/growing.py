@@ -13,13 +13,13 @@ Rules:
 
 from ....protocol.log_events.job import PlannedEvent
 from ..agents import sizing
+from ..policies.moves import plans
 from ..policies.placement.placement import world_size
 from ..policies.placement.segments import count_usable
 from ..state import wording
 from ..state.job_state import JobState
 from ..state.phase import JobPhase, Timer
 from ..state.roster import SlotRecord, is_on_its_way
-from . import planned_restart
 
 RETRY_S = 0.5
 """The interval at which the job checks whether the new processes are ready. `startup_timeout` limits that wait."""
@@ -43,7 +43,7 @@ def decide(job: JobState) -> bool:
     nodes = wording.listing(dict.fromkeys(record.node for record in idle))
     why = f"growing from {round.size} to {size} ranks with {nodes} (grow_wait)"
     if round.is_unmodified_script or job.keeps_saves:
-        refusal = planned_restart.plan_growth(job, why)
+        refusal = plans.plan_growth(job, why)
     else:
         refusal = (
             f"the job saves no checkpoints; set save, or run {job.recommended('grow')} if the trainer saves its own"
@@ -54,7 +54,7 @@ def decide(job: JobState) -> bool:
 
 
 def _is_free(record: SlotRecord) -> bool:
-    return record.rank is None and record.agent.attached and not (record.suspect or record.agent.evicted)
+    return record.rank is None and record.agent.attached and not (record.is_excluded or record.agent.evicted)
 
 
 def _is_any_starting(job: JobState) -> bool:

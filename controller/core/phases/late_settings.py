@@ -9,6 +9,7 @@ the settings that such a restart cannot apply.
 
 from msgspec.structs import replace
 
+from ..policies.moves import plans
 from ..policies.requests import script_requests
 from ..state.events import ScriptConfigured
 from ..state.job_state import JobState
@@ -25,5 +26,5 @@ def on_settings(job: JobState, event: ScriptConfigured) -> None:
         event = replace(event, function=None)  # they come from a rank of the round
     script_requests.on_settings(job, event)
     is_late = job.settings != before and (is_reloaded or job.round.is_unmodified_script)
-    if is_late and not planned_restart.plan_growth(job, "applying the script's settings"):
+    if is_late and not plans.plan_growth(job, "applying the script's settings"):
         planned_restart.end_round(job)

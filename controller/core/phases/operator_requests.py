@@ -8,6 +8,8 @@ from ....protocol.control.operator_request import Action, OperatorRequest
 from ....protocol.host.grouping import grouped
 from ....protocol.host.host_lists import BadHostList, expand
 from ....protocol.host.text import counted, excerpt
+from ..policies.moves import plans
+from ..policies.placement import spares
 from ..policies.placement.placement import CannotPlace
 from ..state import wording
 from ..state.commands import Answer
@@ -16,7 +18,7 @@ from ..state.job_state import JobState
 from ..state.operator import PendingRequest
 from ..state.phase import ENDING, IN_THE_FUNCTION, Timer
 from ..state.roster import COMING, SlotRecord
-from . import operator_rollback, operator_stop, planned_restart, requested_steps
+from . import operator_rollback, operator_stop, requested_steps
 
 ANSWERS_KEPT = 1000
 """How many answers are kept for requests that arrive twice. A client repeats its request only for seconds."""
@@ -99,7 +101,7 @@ def _execute(job: JobState, request: OperatorRequest) -> str:
             # Ranks check the new code when they report their last step, which they have done already.
             if job.stop.planned and job.stop.step >= 0 and not job.stop.renews and job.phase in IN_THE_FUNCTION:
                 return f"the ranks are already stopping ({job.stop.planned}) and cannot check the new code; try again"
-            return planned_restart.plan_restart(job, why, renews=True)
+            return plans.plan_restart(job, why, renews=True)
         case Action.GROW:
             return _grow(job, why)
         case _:
@@ -129,7 +131,7 @@ def _drain(job: JobState, target: str, why: str) -> str:
         return f"there is no node or rank {wording.listing(unknown)}; the job has {wording.listing(nodes)}{ranks}"
     if all(record.dismissed for record in out):
         return f"{excerpt(target)} is already drained"
-    return planned_restart.plan_restart(job, why, out, dismisses=True)
+    return plans.plan_drain(job, why, out)
 
 
 def _slots_of_rank(job: JobState, name: str) -> list[SlotRecord]:
@@ -139,9 +141,9 @@ def _slots_of_rank(job: JobState, name: str) -> list[SlotRecord]:
 
 def _plan_growth(job: JobState, why: str) -> str:
     """Plan a restart with all nodes. An operator may add nodes beyond the maximum of `--nnodes`."""
-    refusal = planned_restart.plan_restart(job, why)
+    refusal = plans.plan_restart(job, why)
     if job.max_size and not refusal:
-        job.max_size = max(job.max_size, sum(not (r.agent.lost or r.suspect) for r in job.roster.slots()))
+        job.max_size = max(job.max_size, sum(not (r.agent.lost or r.is_excluded) for r in job.roster.slots()))
     return refusal
 
 
@@ -150,9 +152,9 @@ def _grow(job: JobState, why: str) -> str:
         return _plan_growth(job, why)
     coming = [record for record in job.roster.slots() if record.standing in COMING]
     try:
-        if planned_restart.size_without(job, coming) > job.round.size:
+        if plans.size_without(job, coming) > job.round.size:
             return _plan_growth(job, why)
-        if planned_restart.size_without(job) > job.round.size:  # a restart now would make all ranks wait
+        if plans.size_without(job) > job.round.size:  # a restart now would make all ranks wait
             slots = wording.listing(sorted(record.slot for record in coming))
             return f"these processes are still starting: {slots}; try again when they have finished their imports"
     except CannotPlace as error:
@@ -164,5 +166,5 @@ def _grow(job: JobState, why: str) -> str:
     if settings.world_size_divisor_of:
         limits = f"{limits}, world_size_divisor_of={settings.world_size_divisor_of}"
     size = counted(job.round.size, "rank")
-    reserves = counted(len(job.reserves), "hot spare")
-    return f"the job cannot grow beyond {size} with {reserves} and {limits}"
+    spare = counted(spares.count(job), "hot spare")
+    return f"the job cannot grow beyond {size} with {spare} and {limits}"

@@ -24,6 +24,8 @@ from ....protocol.control.rank_orders import StepQuestion
 from ....protocol.faults import ExpiredTimeout
 from ....protocol.log_events.checkpoints import RollbackEvent
 from ....protocol.training import Rollback, new_attempt_id
+from ..policies.moves import plans
+from ..policies.nodes import move_conditions
 from ..saves import retention
 from ..saves.after_fault import carried_writes
 from ..saves.resume import rollback
@@ -94,7 +96,7 @@ def _must_save_first(job: JobState, pending: PendingRequest) -> bool:
         return False
     if job.script.phase.is_finished and job.script.phase.round == job.round.index:
         return False  # the ranks have left their loop, and come to no further step
-    return not requested_steps.checkpoint_refusal(job, keeps=True)
+    return not move_conditions.checkpoint_refusal(job, keeps=True)
 
 
 def _obstacle(job: JobState, pending: PendingRequest) -> str:
@@ -139,7 +141,7 @@ def _refusal(job: JobState, step: int) -> str:
     script = job.script
     if not job.round.assignments:
         return f"the job has not begun: try again, or start it with --ckpt-step {step}"
-    if why := planned_restart.why_no_round(job) or job.command_limits.refusals.get("rollback"):
+    if why := plans.why_no_round(job) or job.command_limits.refusals.get("rollback"):
         return why
     fix = "stop the job, and start it with the script's own option for the checkpoint"
     if job.round.is_unmodified_script or script.own_saves_round >= 0:

@@ -12,6 +12,7 @@ Rules:
 from ....protocol.control.operator_request import OperatorRequest
 from ....protocol.exit_codes import ExitCode
 from ....protocol.log_events.job import StoppingEvent
+from ..policies.moves import plans
 from ..policies.stops import stopping
 from ..saves.tracking import outcomes
 from ..state.commands import Answer
@@ -30,7 +31,7 @@ def begin(job: JobState, request: OperatorRequest, why: str) -> None:
     asked = StopAsked(request.code, why)
     job.editions.ends_with_attempt = True
     is_training = stop.request is None and job.round.times.entered is not None and job.tracks_checkpoints
-    if request.forces or not is_training or tentative_restart.make_tentative(job) is None:
+    if request.forces or not is_training or plans.make_tentative(job) is None:
         _carry_out(job, asked)
         return
     if request.waits:

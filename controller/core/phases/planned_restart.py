@@ -1,7 +1,7 @@
 """Planned restarts: nothing has failed, but the next round needs another rank assignment or new processes.
 
 Rules:
-1. Both operator requests and the job's own policies start a planned restart through `plan_restart`.
+1. Both operator requests and the job's own policies start a planned restart through `policies/moves/plans.py`.
 2. All ranks stop after a common step (`policies/stops/stopping.py`) and save it. The next round begins when that
    checkpoint is usable, so no step is lost. If it fails, the restart is called off (`tentative_restart.py`).
 3. If no rank ever checks whether to stop, the round ends right after its next complete checkpoint instead.
@@ -10,87 +10,18 @@ Rules:
 6. An unmodified script restarts only if nodes are evicted or join. All its ranks get SIGTERM, on which it may save.
 """
 
-from collections.abc import Collection
-
 from ....protocol.log_events.checkpoints import LastCommitLateEvent
 from ....protocol.log_events.job import LeftEvent, PlannedEvent
-from ..agents import intake, sizing
-from ..policies.nodes import node_replacement, stragglers
-from ..policies.placement.placement import CannotPlace, world_size
-from ..policies.placement.segments import count_usable
+from ..agents import intake
+from ..policies.nodes import stragglers
 from ..policies.stops import stopping
 from ..saves import orders
 from ..saves.safety import Loss, safe_step
 from ..saves.tiers import shard_replication
 from ..saves.tracking import outcomes
-from ..state import wording
 from ..state.job_state import JobState, StopState
-from ..state.phase import ENDING, IN_THE_FUNCTION, JobPhase, Timer
-from ..state.roster import LeftOut, SlotRecord
+from ..state.phase import JobPhase, Timer
 from . import planning, tentative_restart
-
-
-def plan_restart(
-    job: JobState, why: str, out: Collection[SlotRecord] = (), *, dismisses: bool = False, renews: bool = False
-) -> str:
-    """Plan a restart. Return an empty string, or why it is refused; nothing is changed in that case.
-
-    why: who requested the restart and for what, for the log.
-    out: slots to exclude, with their whole nodes if `granularity` is `node`.
-    dismisses: drain `out`, and end its processes when the next round starts. Otherwise `out` is only marked as slow.
-        A drain may shrink the job, unless a `min_world_size` or a range of nodes forbids that.
-    renews: replace all processes before the next round.
-    """
-    out = _with_nodes(job, out)
-    # If the training is over, that is the better reason, which `why_no_round` gives below.
-    if job.round.is_unmodified_script and not why_over(job):
-        return "the script runs without perdure's loop or --framework, so its ranks cannot restart without losing work"
-    least = sizing.smallest(job)
-    if dismisses:
-        least = job.given_minimum or 1
-    if refusal := why_no_round(job) or _size_refusal(job, out, least):
-        return refusal
-    # Record only what this request changes, so that calling it off leaves earlier exclusions in place.
-    if tentative := tentative_restart.make_tentative(job):
-        tentative.drained += [record for record in out if dismisses and not record.dismissed]
-        tentative.slow += [record for record in out if not dismisses and LeftOut.SLOW not in record.left_out]
-    if dismisses:
-        job.fixed_size = min(job.fixed_size, _count_usable_without(job, out))
-        _dismiss(job, out, why)
-    else:
-        for record in out:
-            record.left_out |= {LeftOut.SLOW}
-    job.stop.renews = job.stop.renews or renews
-    _begin(job, why)
-    return ""
-
-
-def plan_eviction(job: JobState, why: str, out: Collection[SlotRecord]) -> str:
-    """Drain slots that the cluster takes away. Return an empty string, or why the job cannot continue without them.
-
-    Unlike `plan_restart`, this also restarts an unmodified script, and accepts a job that must wait for a replacement.
-    """
-    out = _with_nodes(job, out)
-    # Hot spares can leave without a restart.
-    has_ranks = any(record.rank is not None for record in out)
-    may_wait = job.phase is JobPhase.FORMING or node_replacement.timeout_s(job) > 0
-    if has_ranks and (refusal := why_no_round(job)):
-        return refusal
-    if not may_wait and (refusal := _size_refusal(job, out, sizing.smallest(job))):
-        return refusal
-    _dismiss(job, out, why)
-    if has_ranks:
-        tentative_restart.make_final(job)
-        _begin(job, why)
-    return ""
-
-
-def plan_growth(job: JobState, why: str) -> str:
-    """Plan a restart with more ranks, also of an unmodified script. Return an empty string, or why it is refused."""
-    if not (refusal := why_no_round(job)):
-        tentative_restart.make_tentative(job)
-        _begin(job, why)
-    return refusal
 
 
 def relaunch(job: JobState, step: int) -> bool:
@@ -104,74 +35,6 @@ def relaunch(job: JobState, step: int) -> bool:
     job.stop = StopState(planned="the trainer's request for a relaunch", step=step)
     stopping.start_deadline(job)
     return True
-
-
-def _with_nodes(job: JobState, out: Collection[SlotRecord]) -> Collection[SlotRecord]:
-    # Not a set, whose order differs between processes: replaying the journal must give the same decisions.
-    return dict.fromkeys(excluded for record in out for excluded in job.excluded_with(record))
-
-
-def _dismiss(job: JobState, out: Collection[SlotRecord], why: str) -> None:
-    for record in out:
-        job.roster.dismiss(record, why)
-        job.touch(record.agent)
-
-
-def _begin(job: JobState, why: str) -> None:
-    stop = job.stop
-    if job.phase is JobPhase.FORMING:
-        return
-    # A request that joins a planned restart must not make it wait for a still later checkpoint.
-    if not stop.planned:
-        stop.saved_before = job.round.checkpoints.saved_step
-    stop.planned = f"{stop.planned}, {why}" if stop.planned else why
-    if job.phase in IN_THE_FUNCTION:
-        stopping.start_deadline(job)
-        job.log(PlannedEvent(f"{why}: restarting after all ranks have stopped at the same step"))
-        job.touch_all()
-
-
-def why_over(job: JobState) -> str:
-    """Return why the job's training is over, or an empty string."""
-    if job.phase in ENDING or job.stop.request is not None or job.stop.asked is not None:
-        return "the job is already ending"
-    return "the training is complete" if job.phase is JobPhase.RELEASED else ""
-
-
-def why_no_round(job: JobState) -> str:
-    """Return why the job cannot have another round, or an empty string."""
-    if why := why_over(job):
-        return why
-    if job.is_last_round:
-        return f"round {job.round.index} is the last one (max_iterations={job.settings.max_iterations})"
-    return ""
-
-
-def _size_refusal(job: JobState, out: Collection[SlotRecord], least: int) -> str:
-    settings = job.settings
-    if not out:
-        return ""
-    try:
-        _size_at_least(job, out, least)
-    except CannotPlace as error:
-        gone = wording.listing(sorted(record.slot for record in out))
-        return f"{error}; without {gone} (granularity={settings.granularity}) the job would end"
-    return ""
-
-
-def size_without(job: JobState, out: Collection[SlotRecord] = ()) -> int:
-    """Return the next round's world size without `out`. Raises `CannotPlace` if too few ranks would remain."""
-    return _size_at_least(job, out, sizing.smallest(job))
-
-
-def _size_at_least(job: JobState, out: Collection[SlotRecord], least: int) -> int:
-    rules = job.script.size_rules(job.settings)
-    return world_size(_count_usable_without(job, out), job.settings.active_world_size, least, *rules)
-
-
-def _count_usable_without(job: JobState, out: Collection[SlotRecord]) -> int:
-    there = [record for record in job.roster.remaining(job.settings.granularity) if record not in out]
-    return count_usable(there, job.settings.segment_size)
 
 
 def end_round(job: JobState) -> bool:

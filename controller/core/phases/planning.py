@@ -15,8 +15,8 @@ from ....protocol.reports.reuse import Reuse
 from ..agents import sizing
 from ..agents.intake import exit_status
 from ..policies.diagnosis import learned_limits
-from ..policies.nodes import early_findings, move_outcome, node_replacement
-from ..policies.placement import resizing
+from ..policies.nodes import move_outcome, node_replacement
+from ..policies.placement import resizing, spares
 from ..policies.placement.placement import CannotPlace
 from ..policies.placement.segments import by_domain, count_usable
 from ..policies.processes import fixed_ranks, next_round, process_replacement
@@ -30,6 +30,7 @@ from ..saves.risk import standby_history
 from ..saves.tiers import spills
 from ..saves.trust import certification, quarantine
 from ..state import script_errors, wording
+from ..state.doubts import Effect
 from ..state.job_state import JobState, StopState
 from ..state.phase import JobPhase, Timer
 from ..state.resume_checks import RoundResume
@@ -67,7 +68,7 @@ def start_next_round(job: JobState) -> bool:
     ready = job.roster.candidates(job.completed, job.settings.granularity)
     if count_usable(ready, job.settings.segment_size) < wanted and _expects_processes(job):
         return False
-    if _expects_processes(job) and early_findings.expects_better_slots(job, ready, wanted):
+    if _expects_processes(job) and spares.expects_better_slots(job, ready, wanted):
         return False
     # This is recorded during the backoff too, so that the log can distinguish the two delays.
     if job.closed is not None and job.closed.times.staffed is None:
@@ -82,9 +83,11 @@ def _may_keep_rank(record: SlotRecord, job: JobState) -> bool:
 
     One function covers both, because `has_any` scans all slots whenever it finds none.
     """
+    if record in job.nodes.leaving:
+        return False
     if is_being_renewed(record):
         return record.start_rank is not None or not job.script.intended
-    return bool(job.stop.planned) and is_inside(record) and not record.suspect
+    return bool(job.stop.planned) and is_inside(record) and not record.is_excluded
 
 
 def _awaits_checkpoint(job: JobState) -> bool:
@@ -113,9 +116,6 @@ def _plan(job: JobState, ready: list[SlotRecord]) -> bool:
     job.disarm(Timer.RESPAWN)
     resizing.forget_earlier_function(job)
     usable = count_usable(ready, job.settings.segment_size)
-    if move_outcome.keep_world_size(job, usable):
-        await_ranks(job)
-        return True
     try:
         assignments = next_round.assign(job, ready)
     except CannotPlace as error:
@@ -230,17 +230,17 @@ def _failed_start_of_script(job: JobState) -> Fault | None:
 
 
 def _reuse_excluded(job: JobState, missing: int) -> bool:
-    """Reuse slow and drained slots if they make up for the `missing` ranks. Return whether they do."""
+    """Reuse the slots that are only set aside, if they make up for the `missing` ranks. Return whether they do."""
     excluded = [record for record in job.roster.waiting(job.completed) if record.usable_if_needed]
     if job.settings.granularity == "node":
         broken_nodes = job.roster.broken_nodes()
         excluded = [record for record in excluded if record.agent.node not in broken_nodes]
     if len(excluded) < missing:
         return False
-    for record in excluded:
-        # `usable_if_needed` admits no other reason than SLOW, so this readmits no slot that fails or is in doubt.
-        record.left_out = frozenset()
-        job.roster.dismiss(record, "")
+    for reason in job.nodes.reasons():
+        if reason.effect is Effect.SET_ASIDE:
+            for record in excluded:
+                job.take_back(reason, record)
     slots = wording.listing(record.slot for record in excluded)
     job.log(SuspectEvent(f"too few ranks are left without {slots}: using them again", level="warning"))
     return True
@@ -282,7 +282,8 @@ def _charge_late_failures(job: JobState) -> str:
     if late_count <= 0:
         return ""
     faults.charged += late_count
-    return job.budget.spend_more(late_count, job.settings)
+    job.budget.rank_faults += late_count
+    return job.budget.too_many_faults(job.settings)
 
 
 def await_ranks(job: JobState) -> None:
@@ -335,8 +336,8 @@ def _open_round(job: JobState, index: int, assignments: dict[int, SlotRecord], p
     if job.round.follows:
         job.round.planned_moves = wording.moves(previous, job.round)
     sizing.note_round(job, previous.size)
-    if job.stop.move is not None:
-        move_outcome.conclude(job, job.stop.move, previous)
+    job.nodes.round_began = job.progress
+    move_outcome.conclude(job, previous)
     job.stop = StopState()  # any planned restart has now happened
     process_replacement.end_drained(job)
     fixed_ranks.forget_plan(job)
@@ -391,7 +392,7 @@ def _describe_shortage(job: JobState, ready: list[SlotRecord]) -> str:
     dead = [_describe_dead(record) for record in slots if record.standing not in ALIVE]
     text = f"dead: {wording.listing(dead) if dead else 'none'}"
     chosen = set(ready)
-    healthy = [record for record in slots if record.standing is SlotStatus.READY and not record.suspect]
+    healthy = [record for record in slots if record.standing is SlotStatus.READY and not record.is_excluded]
     excluded = [record.slot for record in healthy if record not in chosen]
     if excluded and job.settings.granularity == "node":
         fix = "granularity=rank"

@@ -16,6 +16,7 @@ from ....protocol.config.knobs import Value
 from ....protocol.control.operator_request import Action
 from ....protocol.control.rank_orders import StepAnswer, StepOrder, StepQuestion
 from ....protocol.settings import SAVE
+from ..policies.moves.plans import why_over
 from ..policies.nodes import move_conditions
 from ..policies.requests import directory_move, operator_settings
 from ..saves import retention
@@ -26,7 +27,6 @@ from ..state.operator import PendingRequest, RequestPhase
 from ..state.phase import ENDING, IN_THE_FUNCTION, JobPhase
 from ..state.roster import SlotRecord
 from ..state.storage import RoundAndStep
-from .planned_restart import why_over
 
 ANSWER_S = 30.0
 """How long ranks wait for one that does not answer."""
@@ -34,24 +34,6 @@ CHECK_S = 120.0
 """How long the check of a new directory may take."""
 SAVE_ATTEMPTS = 2
 """How often a rollback tries to save the present step, if faults prevent that. They may be why the job goes back."""
-
-
-def checkpoint_refusal(job: JobState, *, keeps: bool) -> str:
-    """Return why the job cannot save a checkpoint on request, or an empty string."""
-    if job.round.is_unmodified_script:
-        return "the script runs without perdure's loop or --framework, so only the script itself can save its state"
-    if why := job.command_limits.refusals.get("checkpoint"):
-        return why
-    saves_itself = job.command_limits.saves_itself or job.script.own_saves_round >= job.budget.first_round
-    if job.round.assignments and not job.keeps_saves and not saves_itself:
-        return "the job has no checkpoint directory: start it with --save"
-    if keeps and saves_itself:
-        return (
-            "--keep has no effect on the checkpoints that the framework writes: leave it out, and copy the checkpoint"
-        )
-    if keeps and job.round.assignments and job.settings.save is None:
-        return "--keep needs save, because the local tier holds only the newest checkpoints: leave it out"
-    return ""
 
 
 def change_at_once(job: JobState, pending: PendingRequest) -> bool:
@@ -101,7 +83,7 @@ def _refusal(job: JobState, pending: PendingRequest) -> str:
     if pending.is_automatic and (why := move_conditions.why_no_save(job)):
         return why
     if pending.request.action is not Action.SET:
-        return checkpoint_refusal(job, keeps=pending.keeps)
+        return move_conditions.checkpoint_refusal(job, keeps=pending.keeps)
     if pending.is_applied:
         return ""
     return operator_settings.refusal(job, pending.request.values)

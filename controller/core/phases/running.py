@@ -11,6 +11,7 @@ from ....protocol.reports.spares import SpareMode
 from ..agents import intake
 from ..policies import round_summary
 from ..policies.diagnosis import hangs, output_timeout
+from ..policies.moves import straggler_actions, unwritable_nodes
 from ..policies.nodes import stragglers
 from ..policies.placement import segments
 from ..policies.processes import failed_imports
@@ -24,7 +25,7 @@ from ..state.job_state import JobState
 from ..state.phase import JobPhase, Timer
 from ..state.roster import SlotStatus
 from ..state.round import RoundState
-from . import planned_restart, straggler_actions, unwritable_nodes
+from . import planned_restart
 
 
 def abort_on_fault(job: JobState) -> bool:
@@ -84,7 +85,7 @@ def _abort(job: JobState) -> bool:
         job.disarm(Timer.GRACE)
     job.arm(Timer.BARRIER, job.settings.barrier_timeout)
     if round.stragglers.found:
-        straggler_actions.exclude_stragglers(job)
+        straggler_actions.swap_at_fault(job)
         stragglers.conclude(job)
     job.move(JobPhase.ABORTING)
     return True

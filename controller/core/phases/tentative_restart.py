@@ -18,28 +18,19 @@ from ....protocol.checkpoints import Tier
 from ....protocol.exit_codes import ExitCode
 from ....protocol.log_events.job import CalledOffEvent
 from ..agents import sizing
+from ..policies.moves import plans
 from ..policies.nodes import move_conditions, move_outcome
 from ..policies.stops import stopping
 from ..saves.tracking import outcomes
 from ..state import wording
 from ..state.commands import Answer
+from ..state.doubts import Reason
 from ..state.job_state import JobState, StopState
 from ..state.phase import IN_THE_FUNCTION, JobPhase, Timer
-from ..state.roster import LeftOut
 from ..state.storage import TentativeRestart
 
 GROW_AGAIN_S = 300.0
 """How long a job that grows by itself waits after a restart was called off."""
-
-
-def make_tentative(job: JobState) -> TentativeRestart | None:
-    """Let the restart that is about to be planned be called off, if possible. Return the record of its changes."""
-    # A request that joins a planned restart shares its state: a final restart does not become tentative again.
-    if not job.stop.planned and job.phase is JobPhase.RUNNING and not job.round.is_unmodified_script:
-        good = (r for r in job.saves.records.values() if r.durable_is_good and r.function == job.completed)
-        newest = max(good, key=lambda record: record.age, default=None)
-        job.stop.tentative = TentativeRestart(job.max_size, job.fixed_size, newest.durable.nbytes if newest else 0)
-    return job.stop.tentative
 
 
 def decide(job: JobState) -> bool:
@@ -52,19 +43,13 @@ def decide(job: JobState) -> bool:
     if tentative is None:
         return False
     if stop.request is not None or job.phase is not JobPhase.RUNNING:
-        make_final(job)
+        plans.make_final(job)
     elif stop.step < 0:
         if stopping.have_all_answered(job) and (why := _objection(job) or _objection_to_move(job)):
             return _call_off(job, tentative, why)
     elif tentative.waiting:
         return _follow_checkpoint(job, tentative)
     return False
-
-
-def make_final(job: JobState) -> None:
-    """Let the ranks leave the training function, whatever becomes of their checkpoint."""
-    job.stop.tentative = None
-    job.touch_all()
 
 
 def answer_operators(job: JobState, error: str = "") -> None:
@@ -121,7 +106,7 @@ def _follow_checkpoint(job: JobState, tentative: TentativeRestart) -> bool:
             return _call_off(job, tentative, why)
         may_leave = False
     if may_leave:
-        make_final(job)
+        plans.make_final(job)
         stopping.start_deadline(job)
     elif all_wait and (why := _error_of(job, step)):
         if step:
@@ -138,7 +123,7 @@ def _follow_checkpoint(job: JobState, tentative: TentativeRestart) -> bool:
         if tentative.deadlines > 2:  # a rank may spend one `save_timeout` in `save`, waiting for a buffer
             late = wording.ranks(rank for rank in job.round.assignments if rank not in tentative.waiting)
             answer_operators(job, f"the job restarts, although {late} did not stop within {limit}")
-            make_final(job)
+            plans.make_final(job)
         stopping.start_deadline(job)
     return False
 
@@ -172,14 +157,12 @@ def _call_off(job: JobState, tentative: TentativeRestart, why: str) -> bool:
     for name in job.stop.stoppers:
         job.answer(Answer(name, text))
     job.log(CalledOffEvent(f"{job.stop.planned}: {text}", level="error"))
-    for record in tentative.drained:
+    for reason, record in tentative.doubts:
         # An eviction cannot be taken back.
-        if not record.agent.evicted:
-            job.roster.dismiss(record, "")
-    for record in tentative.slow:
-        record.left_out -= {LeftOut.SLOW}
+        if reason is not Reason.DRAINED or not record.agent.evicted:
+            job.take_back(reason, record)
         # Otherwise the next search for stragglers would plan the same restart again.
-        if record.rank is not None and job.swapped.pop(record.rank, None):
+        if reason is Reason.STRAGGLER and record.rank is not None and job.swapped.pop(record.rank, None):
             job.round.stragglers.staying.add(record.rank)
     if job.stop.move is not None:
         job.preventive.called_off += 1

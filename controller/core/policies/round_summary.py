@@ -13,6 +13,7 @@ from ..state import wording
 from ..state.blame import HANGS, RootCause, is_told_later
 from ..state.job_state import JobState
 from ..state.round import RoundState
+from .placement import spares
 
 NO_CHECKPOINT = "perdure has no complete checkpoint"
 
@@ -29,7 +30,7 @@ _PHASES = {
 def log_running(job: JobState) -> None:
     """Log the start of the round, and the recovery that led to it if there was one."""
     round = job.round
-    reserves = job.count_usable_spares()
+    reserves = spares.count(job)
     if job.closed is not None:
         _log_recovered(job, job.closed, round, reserves)
         job.closed = None
@@ -48,8 +49,8 @@ def _clauses(*parts: str) -> str:
 
 def _started(round: RoundState, reserves: int, verb: str) -> str:
     """Format `8 ranks started with 1 hot spare`."""
-    spares = f" with {counted(reserves, 'hot spare')}" if reserves else ""
-    return f"{counted(round.size, 'rank')} {verb}{spares}"
+    with_spares = f" with {counted(reserves, 'hot spare')}" if reserves else ""
+    return f"{counted(round.size, 'rank')} {verb}{with_spares}"
 
 
 def _planned(round: RoundState) -> str:

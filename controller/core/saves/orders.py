@@ -113,7 +113,7 @@ def first_rank(job: JobState) -> AgentRecord | None:
 
 def first_writable(job: JobState) -> AgentRecord | None:
     """Return the first connected agent, if possible of a node that is not known to be unable to write."""
-    writable = (agent for agent in job.daemons.attached if not job.unwritable.is_doubted(agent.node))
+    writable = (agent for agent in job.daemons.attached if not job.nodes.cannot_store(agent.node))
     return next(writable, job.daemons.first())
 
 
@@ -134,7 +134,7 @@ def relieve(job: JobState, node: str) -> None:
 def _assigned(job: JobState, wanted: AgentRecord | None) -> AgentName:
     """Choose the agent for a new order on the durable tier, preferably `wanted`, and return its name."""
     chosen = wanted
-    if chosen is None or chosen.lost or job.unwritable.is_doubted(chosen.node):
+    if chosen is None or chosen.lost or job.nodes.cannot_store(chosen.node):
         chosen = first_writable(job)
     if chosen is None:
         return NO_AGENT

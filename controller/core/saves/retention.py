@@ -14,7 +14,7 @@ An extra checkpoint, such as a rescue (`CheckpointKind`), is kept in addition to
 newer rescue counts only once the ranks have passed their health checks. Checkpoints of `perdure checkpoint --keep`, and
 those in a directory that the job has left (`policies/requests/directory_move.py`), always stay. So does one that an
 array element has inherited from a killed sibling (`inherited.py`), and the last one before a GPU's memory error
-(`phases/preventive_moves.py`). An earlier job's extra checkpoint is retained like a regular one, but it displaces only
+(`preventive_moves.py`). An earlier job's extra checkpoint is retained like a regular one, but it displaces only
 its like (`extras.py`). The final copy and its original stay, because it has the highest step even if it is not the
 newest. The original of an earlier copy stays while it is read, unless the tier is tight.
 
@@ -342,7 +342,7 @@ def may_leave_quarantine(job: JobState, record: CheckpointRecord) -> bool:
     """Whether the checkpoint has a quarantine, or shares one, that may still be lifted."""
     suspects = job.saves.suspicions.known  # a stop ends the function without confirming anything
     if job.stop.request is None:
-        suspects = job.saves.suspicions.unconfirmed(job.completed, job.budget.reached)
+        suspects = [each for each in job.saves.suspicions.known if not job.has_advanced(each.reached)]
     return any(suspicion.save in (record.save, record.quarantined_with) for suspicion in suspects)
 
 

@@ -120,13 +120,13 @@ class Budget:
         """The index of the first round of each resilient function so far."""
         self.counts_from = 0
         """The first round whose steps count: that of the current resilient function, or the one after a rollback."""
+        self.rolled_back_to: int | None = None
+        """The step of the latest rollback of an operator in the current resilient function."""
         self.saves = 0
         """The number of complete checkpoints that had a higher step than all before them."""
         self.streak = Streak()
         self.node_streak = NodeStreak()
         self.infrastructure = InfrastructureStreak()
-        self.failed_nodes: dict[str, int] = {}
-        """The nodes that have caused a failure and have not trained since, each with the first such round."""
         self.restarts = 0
         """Restarts after a fault since the last progress, including the upcoming one."""
         self.rounds_without_progress = 0
@@ -167,6 +167,7 @@ class Budget:
     def go_back(self, step: int, next_round: int) -> None:
         """Count progress from `step` again, because an operator has rolled the running job back."""
         self._count_from(step, next_round)
+        self.rolled_back_to = step
         self._progressed()
         self.roll_back()
 
@@ -202,6 +203,7 @@ class Budget:
         """Reset the step and failure counters for the next resilient function."""
         self.first_rounds.append(next_round)
         self._count_from(-1, next_round)
+        self.rolled_back_to = None
         # A requeued job completes the earlier functions again, which is no progress.
         if self._is_new(-1):
             self._progressed()
@@ -386,9 +388,8 @@ class Budget:
         apart = min(BACKOFF_FIRST_S * 4**exponent, BACKOFF_LIMIT_S, settings.barrier_timeout)
         return max(apart - ran_s, 0.0)
 
-    def spend_more(self, culprits: int, settings: Settings) -> str:
-        """Count failed ranks against `max_rank_faults`. Return why the job must end, or an empty string."""
-        self.rank_faults += culprits
+    def too_many_faults(self, settings: Settings) -> str:
+        """Return an error message if `max_rank_faults` is exceeded, or an empty string."""
         limit = settings.max_rank_faults
         if limit is not None and self.rank_faults > limit:
             return f"{counted(self.rank_faults, 'rank fault')}, more than the limit of {limit} (max_rank_faults)"

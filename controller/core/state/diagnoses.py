@@ -150,7 +150,7 @@ Device = tuple[str, str]
 
 
 class RejectedStep(msgspec.Struct):
-    """The ranks' reports on one step; see `phases/unreliable_devices.py`."""
+    """The ranks' reports on one step; see `policies/moves/unreliable_devices.py`."""
 
     by_check: dict[str, dict[SlotRecord, str]] = {}
     """For each check, the slots on which it has failed, with their devices."""

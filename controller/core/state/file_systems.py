@@ -7,6 +7,7 @@ import msgspec
 from ....protocol.names import AgentName
 from ....protocol.reports.probes import ProbeReport
 from .phase import Timer
+from .progress import Progress
 
 
 class Stall(Enum):
@@ -61,11 +62,8 @@ class FileSystems(msgspec.Struct):
     """The latest round that has failed because reads were blocked for the whole wait. They end with its processes."""
     failed_round: int | None = None
     """The latest round that has failed during a stall."""
-    restarted_at: tuple[int, int] | None = None
-    """The function and the highest step at the latest restart after an overdue stall."""
-
-    suspects: dict[str, tuple[int, int]] = {}
-    """The nodes whose own stall has ended a round, each with the function and the highest step at that time."""
+    restarted_at: Progress | None = None
+    """Where the training stood at the latest restart after an overdue stall."""
 
     @property
     def suspends_timeouts(self) -> bool:

@@ -17,6 +17,7 @@ from ....protocol.control.script_requests import CommandLimits, FrameworkSave
 from ....protocol.exit_codes import POLICY_CODES, ExitCode
 from ....protocol.faults import ExpiredTimeout, Fault
 from ....protocol.log_events.base import LogEvent
+from ....protocol.log_events.blame import NodeClearedEvent
 from ....protocol.log_events.faults import NodeHealthEvent, SuspectEvent
 from ....protocol.log_events.job import EndingEvent, OperatorEvent, StopStepEvent
 from ....protocol.messages.controller_agent import Directive, ExplicitSetting
@@ -25,35 +26,41 @@ from ....protocol.reports.risk import Gap
 from ....protocol.settings import Settings
 from . import wording
 from .bad_ports import BadPorts
-from .budget import Budget
+from .budget import LONG_ROUND_S, Budget
 from .chaos import Chaos
 from .commands import Answer, Command, Log
 from .daemons import CheckpointDaemons
 from .debuggers import Debuggers
 from .diagnoses import Diagnoses
+from .doubts import Doubt, Reason
 from .durable_copy import DurableCopy
 from .editions import Editions
 from .events import StopAsked
 from .file_systems import FileSystems
 from .learning import Learning
+from .nodes import Nodes, Place
 from .operator import OperatorState, PendingRequest
 from .optional_parts import PartsState
 from .pair_test import PairTest
 from .phase import ENDING, IN_THE_FUNCTION, TRANSITIONS, IllegalTransition, JobPhase, Timer
 from .preventive_moves import PlannedMove, PreventiveMoves
+from .progress import Progress
 from .resume_checks import JobResumes
 from .retries import AttemptCarryover, FunctionProgress, Retries
 from .risk import RiskState
-from .roster import AgentRecord, LeftOut, Roster, SlotRecord
+from .roster import AgentRecord, Roster, SlotRecord
 from .round import RoundState, before_the_first
 from .saves import Saves
 from .script import ScriptState
 from .silent_nodes import SilentNodes
 from .storage import SaveOutcomes, TentativeRestart
-from .suspect_nodes import FailedImport
+from .suspect_nodes import FailedImports
 from .training import CommittedStep, TrainingState
 from .transfers import Speeds, TierObstacle
 from .unwritable_nodes import UnwritableNodes
+
+SAT_OUT_LIMIT = 8
+"""How many nodes that have sat out are passed to the next attempt."""
 
 STOP_GRACE_S = 10.0
 """How long agents may take to stop their ranks, in addition to `termination_grace_time`."""
@@ -227,6 +234,7 @@ class JobState(msgspec.Struct):
     smallest: tuple[int, int] | None = None
     """The smallest world size below `full_size` that a round has had, and `full_size` at that time."""
     roster: Roster = field(default_factory=Roster)
+    nodes: Nodes = field(default_factory=Nodes)
     newcomers: list[AgentName] = []
     """Agents that have joined but have not been logged yet."""
     unlogged_losses: dict[str, list[AgentLoss]] = {}
@@ -250,7 +258,7 @@ class JobState(msgspec.Struct):
     deaths: list[Death] = []
     exit_cause: ExitCause | None = None
     """The death that determines the job's exit code."""
-    failed_import: FailedImport | None = None
+    failed_imports: FailedImports = field(default_factory=FailedImports)
     saves: Saves = field(default_factory=Saves)
     copy: DurableCopy = field(default_factory=DurableCopy)
     outcomes: dict[int, SaveOutcomes] = {}
@@ -376,31 +384,6 @@ class JobState(msgspec.Struct):
         return next((code for code in (*POLICY_CODES, *codes) if code in codes), 0)
 
     @property
-    def reserves(self) -> list[SlotRecord]:
-        """The hot spares: the `expected_reserves` that already wait at the restart barrier.
-
-        Decisions, the log, the status and the metrics all count these. This scans all slots.
-        """
-        return [record for record in self.expected_reserves if record.waits_for(self.completed)]
-
-    @property
-    def expected_reserves(self) -> list[SlotRecord]:
-        """The slots beyond the current round's that can get a rank, once the processes on their way have arrived."""
-        settings = self.settings
-        slots = self.roster.expected(self.completed, settings.granularity, respawn=settings.respawn)
-        # A rank's new process has no rank yet, but its slot is needed for its own.
-        idle = [record for record in slots if record.rank is None and record not in self.round.rank_of]
-        if not idle:
-            return []
-        # A defective slot still has its process for a while, so `slots` may not show its exclusion yet.
-        remaining = set(self.roster.remaining(settings.granularity))
-        return [record for record in idle if record in remaining and not record.agent.evicted]
-
-    def count_usable_spares(self) -> int:
-        """Return the number of `reserves`."""
-        return len(self.reserves)
-
-    @property
     def given_minimum(self) -> int | None:
         """The `min_world_size` of the user, the script or a range of nodes; None if the default applies."""
         least = self.settings.min_world_size
@@ -524,18 +507,45 @@ class JobState(msgspec.Struct):
         return limit is None or self.retries.row(self._reached) < limit
 
     @property
-    def benched_nodes(self) -> list[str]:
-        """`Retries.benched`, without the nodes on which the training has since made progress."""
-        if not self.budget.has_progressed:
-            return self.retries.benched
-        return [node for node in self.retries.benched if node not in self.round.ranks_on]
+    def progress(self) -> Progress:
+        """A mark of the present, for `has_advanced`."""
+        function, step = self._reached
+        if self.round.index >= self.budget.counts_from:
+            step = max(step, self.round.resumed_step or -1)
+        return Progress(function, step + 1, self.round.index)
+
+    def has_advanced(self, since: Progress) -> bool:
+        """Whether the training has made progress since the mark was taken."""
+        budget = self.budget
+        function, step = self._reached
+        if function != since.function:
+            return function > since.function
+        if since.round < budget.counts_from and budget.rolled_back_to is not None:
+            return step > budget.rolled_back_to + 1  # the steps of the mark have been abandoned
+        has_steps = step >= 0 or self.round.resumes_from is not None or self.retries.earlier_progress[1] >= 0
+        if not has_steps:  # a script that runs unmodified may report none
+            return since.round < self.round.index and self._worked_s >= LONG_ROUND_S
+        return step > since.step
+
+    @property
+    def _worked_s(self) -> float:
+        """How long the current round has run without hanging."""
+        if self.file_systems.failed_round == self.round.index:
+            return 0.0
+        first = next(iter(self.round.faults.reports.values()), None)
+        return self.round_run_s - (0.0 if first is None else first.fault.stale_s)
 
     def was_in_doubt(self, node: str) -> bool:
         """Whether the node had sat out or failed before the current failures of the infrastructure began."""
         first_round = self.budget.infrastructure.first_round
         if first_round is None:
             return False
-        return node in self.retries.benched or self.budget.failed_nodes.get(node, first_round) < first_round
+        failure = self.nodes.of(Reason.FAILED).get(node)
+        return self.nodes.has(node, Reason.SAT_OUT) or (failure is not None and failure.since.round < first_round)
+
+    def nodes_to_avoid(self) -> dict[str, Doubt]:
+        """Return the nodes that a requeue would avoid now, worst first."""
+        return self.nodes.to_avoid(agent.node for agent in self.roster.agents.values())
 
     def function_progress(self) -> FunctionProgress:
         """Return the progress of the current resilient function."""
@@ -555,7 +565,8 @@ class JobState(msgspec.Struct):
             stopped_after_s = progress.worked_s
         retries = self.retries.for_next_attempt(self._reached, progress.restarts, stopped_after_s=stopped_after_s)
         cases = self.diagnoses.for_next_attempt()
-        retries = replace(retries, skips=self.training.skips, benched=tuple(self.benched_nodes))
+        sat_out = tuple(self.nodes.worst([Reason.SAT_OUT]))[:SAT_OUT_LIMIT]
+        retries = replace(retries, skips=self.training.skips, benched=sat_out)
         unstored_stops = 0
         if not self.retries.has_stored:
             unstored_stops = self.retries.unstored_before + self.is_unstored_attempt
@@ -676,19 +687,37 @@ class JobState(msgspec.Struct):
         by_node = self.settings.granularity == "node"
         return [r for agent in agents for r in agent.slots.values() if r is record or by_node]
 
-    def has_spare_for(self, record: SlotRecord) -> bool:
-        """Whether hot spares could replace `record`, and the ranks that are excluded with it."""
-        taken_out = self.excluded_with(record)
-        rank_count = sum(slot in self.round.rank_of for slot in taken_out)
-        spare_count = sum(reserve not in taken_out for reserve in self.reserves)
-        return spare_count >= max(rank_count, 1)
+    def doubt(self, reason: Reason, places: Iterable[Place], text: str, *, weight: int = 0) -> None:
+        """Report a doubt about nodes or slots. The same evidence again keeps the time of its first report."""
+        doubt = Doubt(reason, text, self.progress, weight)
+        for place in places:
+            known = self.nodes.of(reason).get(place)
+            if known is None or (known.text, known.weight) != (text, weight):
+                self.nodes.note(place, doubt)
 
-    def leave_out(self, suspects: Iterable[SlotRecord], why: str) -> None:
-        """Exclude the slots from all later rounds, and log why."""
-        suspects = list(suspects)
-        for suspect in suspects:
-            suspect.left_out |= {LeftOut.FAILS}
-        self.log(SuspectEvent(f"{why}: excluding {wording.listing(s.slot for s in suspects)}", level="error"))
+    def exclude(self, slots: Iterable[SlotRecord], why: str, reason: Reason = Reason.KEEPS_FAILING) -> None:
+        """Keep the slots from all later rounds, and log why."""
+        slots = list(slots)
+        self.doubt(reason, slots, why)
+        self.log(SuspectEvent(f"{why}: excluding {wording.listing(record.slot for record in slots)}", level="error"))
+
+    def drain(self, record: SlotRecord, why: str) -> None:
+        """Keep the slot from later rounds, and end its process when the next one starts."""
+        self.roster.dismiss(record, why)
+        self.doubt(Reason.DRAINED, [record], why)
+        self.touch(record.agent)
+
+    def take_back(self, reason: Reason, record: SlotRecord) -> None:
+        """Undo the doubt for which a slot was to leave, and the drain that goes with DRAINED."""
+        self.nodes.clear(reason, [record])
+        self.nodes.leaving.pop(record, None)
+        if reason is Reason.DRAINED:
+            self.roster.dismiss(record, "")
+
+    def acquit(self, node: str, why: str) -> None:
+        """Log that a doubt about the node is refuted. That also takes back an announcement to avoid it."""
+        self.nodes.announced = [other for other in self.nodes.announced if other != node]
+        self.log(NodeClearedEvent(f"node {node} is no longer suspect: {why}", level="warning", node=node))
 
     def answer(self, answer: Answer) -> None:
         """Reply to an operator's request, and remember the reply for when the request is resent."""

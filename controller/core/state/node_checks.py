@@ -18,6 +18,6 @@ def is_unchecked(record: SlotRecord, round: RoundState) -> bool:
     if health is None or record.agent.lost:
         return False
     # A node that the job does without must not delay every restart, as it would if its driver hangs.
-    if record not in round.rank_of and (health.findings or record.suspect):
+    if record not in round.rank_of and (health.findings or record.is_excluded):
         return False
     return health.round < round.index

@@ -64,11 +64,12 @@ class AttemptCarryover(msgspec.Struct, frozen=True, omit_defaults=True):
     skips: the steps that the training skips, for a job without a training's record.
     stopped_step: set if a stop may have been counted as the completion of the function before `function`, as up to
         perdure 0.9.0. The highest step that is known of that function. A higher one proves that it was not complete.
-    benched: the nodes that get ranks last, because the training has continued when they sat out (`sit_outs.py`).
+    benched: the nodes that are doubted for `Reason.SAT_OUT`, the latest first.
     deadlock: the latest proven deadlock, unless the training has passed its step.
     edition: the files that the job has taken, unless the next attempt takes the present ones.
     committed: the newest step in `save`.
     uncopied_step: the step whose final copy has failed, so that it is still due in `save`.
+    has_retried_memory: one of the consecutive retries was for OOM kills on several nodes.
     """
 
     retries: int = 0
@@ -95,6 +96,7 @@ class AttemptCarryover(msgspec.Struct, frozen=True, omit_defaults=True):
     edition: Edition | None = None
     committed: CommittedStep | None = None
     uncopied_step: int = 0
+    has_retried_memory: bool = False
 
     @property
     def of_stops(self) -> "AttemptCarryover":
@@ -165,10 +167,8 @@ class Retries:
         """See `policies/retries/unstored_attempts.py`."""
         self.exclusions: list[Exclusion] = []
         """See `AttemptCarryover.exclusions`."""
-        self.avoided_nodes: set[str] = set()
-        """The nodes for which this attempt ends, and which the next one should avoid."""
-        self.benched: list[str] = []
-        """See `AttemptCarryover.benched`. The latest is first."""
+        self.has_retried_memory = False
+        """See `AttemptCarryover.has_retried_memory`."""
         self.deadlock: Deadlock | None = None
         self.asserts: dict[tuple[int, int], dict[int, set[str]]] = {}
         """For the latest function and step with a device-side assert, the slots on which each rank has had it."""
@@ -191,7 +191,7 @@ class Retries:
         self._failed_at = past.failed_at
         self._first_errors = dict(past.first_errors)
         self.exclusions = list(past.exclusions)
-        self.benched = list(past.benched)
+        self.has_retried_memory = past.has_retried_memory
         self.deadlock = past.deadlock
 
     def note_error(self, signature: str, restored: int | None) -> None:
@@ -282,9 +282,10 @@ class Retries:
             rolled_back_to=rollback,
             carried_restarts=carried,
             first_errors=tuple(self._first_errors.items()),
-            exclusions=tuple(exclusion for exclusion in self.exclusions if reached <= exclusion.reached),
+            exclusions=tuple(exclusion.for_next_attempt() for exclusion in self.exclusions),
             stopped_step=best.stopped_step,
             deadlock=deadlock,
+            has_retried_memory=self.has_retried_memory and retries > 0,
         )
 
     def row(self, reached: tuple[int, int]) -> int:

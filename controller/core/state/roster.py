@@ -13,8 +13,9 @@ from ....protocol.faults import RECOVERY_FAILED, ExpiredTimeout, FaultKind
 from ....protocol.host.process_id import ProcessId
 from ....protocol.messages.controller_agent import Hello, SlotPhase, SlotState
 from ....protocol.names import NO_ROUND, AgentName, Slot
-from ....protocol.reports.node_health import HealthFinding, NodeHealth, Problem
+from ....protocol.reports.node_health import NodeHealth
 from ....protocol.reports.reuse import Reuse
+from .doubts import Doubt, Effect, Reason
 from .prologue import Prologue
 
 
@@ -90,19 +91,6 @@ COMING = frozenset({SlotStatus.STARTING, SlotStatus.AWAITED})
 _PRESENT = ALIVE | COMING
 _INTACT = ALIVE - {SlotStatus.STARTING}
 """With `granularity=node`, a node is usable if all its slots have one of these standings."""
-
-
-class LeftOut(str, Enum):
-    """Why a slot is excluded from later rounds."""
-
-    FAILS = "fails"
-    DOUBTED = "doubted"
-    """A result of the slot's process was rejected, and the slot has not been cleared."""
-    SLOW = "slow"
-
-
-_NO_REASON = frozenset[LeftOut]()
-"""Shared by all slots, because an empty set for each would take more memory than the rest of its record."""
 
 
 class Census:
@@ -217,12 +205,10 @@ class SlotRecord:
         """When the process first reached the restart barrier."""
         self.failed_starts = 0
         """The number of consecutive processes that died soon after their start; see `policies/processes/deaths.py`."""
-        self.left_out: frozenset[LeftOut] = _NO_REASON
-        """The reasons, other than `dismissed`, for which the slot is excluded from later rounds."""
+        self.exclusion: Doubt | None = None
+        """The worst doubt that keeps the slot from later rounds. Only `Nodes` sets this."""
         self.dismissed = ""
         """Why the slot is drained; empty if it is not. Its process is ended for good when the next round starts."""
-        self.defect: HealthFinding | None = None
-        """Why the slot stays empty for the rest of the job; see `policies/nodes/node_health.py`."""
         self.served = 0
         """The generation of the slot's last process that had a rank; 0 if none had."""
         self.outside = False
@@ -280,13 +266,18 @@ class SlotRecord:
             self.left_round = state.round if phase is _AT_BARRIER else NO_ROUND
 
     @property
-    def suspect(self) -> bool:
-        """Whether the slot is excluded from later rounds."""
-        return bool(self.left_out or self.dismissed or self.defect)
+    def is_excluded(self) -> bool:
+        return self.exclusion is not None
+
+    @property
+    def defect(self) -> Doubt | None:
+        """Why the slot stays empty for the rest of the job; see `policies/nodes/node_health.py`."""
+        doubt = self.exclusion
+        return doubt if doubt is not None and doubt.reason.effect is Effect.EMPTIED else None
 
     @property
     def has_broken_gpu(self) -> bool:
-        return self.defect is not None and self.defect.problem is Problem.BROKEN_GPU
+        return self.exclusion is not None and self.exclusion.reason is Reason.BROKEN_GPU
 
     @property
     def has_run_function(self) -> bool:
@@ -305,8 +296,8 @@ class SlotRecord:
 
     @property
     def usable_if_needed(self) -> bool:
-        """Whether the slot is excluded but usable if needed, because it is only slow or being drained."""
-        return self.suspect and self.left_out <= {LeftOut.SLOW}
+        """Whether the slot is excluded, but works and is better than an end of the job."""
+        return self.exclusion is not None and self.exclusion.reason.effect is Effect.SET_ASIDE
 
     def condemn(self, why: str, *, makes_room: bool = False, timeout: ExpiredTimeout | None = None) -> None:
         """Order the slot's process to be killed."""
@@ -356,7 +347,7 @@ def is_on_its_way(record: SlotRecord, function: int, respawn: bool) -> bool:
 
 def is_being_renewed(record: SlotRecord) -> bool:
     """Whether the slot waits for the process that replaces a healthy one, and may then get a rank."""
-    return record.standing in COMING and record.wanted == record.renewed_by and not record.suspect
+    return record.standing in COMING and record.wanted == record.renewed_by and not record.is_excluded
 
 
 class Roster:
@@ -383,8 +374,6 @@ class Roster:
         """Slots with a `defect` that may still have a process."""
         self.ending: dict[SlotRecord, int] = {}
         """The generations of the processes that a failed round has left behind, until they are gone."""
-        self.doubted: set[SlotRecord] = set()
-        """Slots about which the latest health check has raised a doubt."""
         self._scanned_durable: set[AgentRecord] = set()
         self._by_node: dict[str, list[AgentRecord]] = {}
         self._witnesses: dict[Callable[..., bool], list[SlotRecord]] = {}
@@ -427,9 +416,7 @@ class Roster:
         fit = [
             record
             for record in self.slots()
-            if record.standing is _READY
-            and record.state.functions >= function
-            and not (record.left_out or record.dismissed)
+            if record.standing is _READY and record.state.functions >= function and record.exclusion is None
         ]
         if granularity != "node" or len(fit) == self.size or self._only_whole_nodes_are_lost(len(fit)):
             return fit
@@ -447,7 +434,7 @@ class Roster:
         arriving = {
             record for record in self.slots() if record.waits_for(function) or is_on_its_way(record, function, respawn)
         }
-        fit = [record for record in self.slots() if record in arriving and not record.suspect]
+        fit = [record for record in self.slots() if record in arriving and not record.is_excluded]
         if granularity != "node":
             return fit
         broken = self._nodes_broken_by([record for record in self.slots() if record not in arriving])
@@ -458,7 +445,7 @@ class Roster:
 
         With `granularity=node`, a slot that stays empty excludes the rest of its node, although those processes live.
         """
-        slots = [record for record in self.slots() if record.standing in _PRESENT and not record.suspect]
+        slots = [record for record in self.slots() if record.standing in _PRESENT and not record.is_excluded]
         if granularity != "node" or len(slots) == self.size:
             return slots
         empty = [*self.census.of[SlotStatus.DEAD], *self.census.of[SlotStatus.LOST], *self.defective]
@@ -512,7 +499,6 @@ class Roster:
         self._scanned_durable.discard(agent)
         self.census.of[SlotStatus.LOST].difference_update(agent.slots.values())
         self.defective = [record for record in self.defective if record.agent is not agent]
-        self.doubted.difference_update(agent.slots.values())
         self._resize(-len(agent.slots))
         return list(agent.slots.values())
 
@@ -559,7 +545,7 @@ class Roster:
     # ---- slots ------------------------------------------------------------------------------------------------
 
     def dismiss(self, record: SlotRecord, why: str) -> None:
-        """Drain the slot. An empty `why` cancels the drain."""
+        """Order the slot's process to end for good, or cancel that with an empty `why`; see `JobState.drain`."""
         record.dismissed = why
         record.agent.has_slot_orders = True
         self.version += 1

@@ -373,7 +373,7 @@ class RoundRescue(msgspec.Struct):
 
 
 class RoundStragglers(msgspec.Struct):
-    """The stragglers of a round; see `phases/straggler_actions.py`."""
+    """The stragglers of a round; see `policies/moves/straggler_actions.py`."""
 
     found: dict[int, Straggler] = {}
     """The current stragglers, by rank."""

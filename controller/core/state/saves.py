@@ -15,6 +15,7 @@ from ....protocol.checkpoints import CommitOrder, Replicate, SaveId, ShardFailur
 from ....protocol.names import AgentName
 from .operator import Moves
 from .phase import IllegalTransition
+from .progress import Progress
 from .roster import AgentRecord
 from .transfers import CarriedWrite, WriteKey
 
@@ -368,8 +369,8 @@ class Suspicion:
     signature: str
     step: int
     is_unreadable: bool
-    reached: tuple[int, int]
-    """The job's resilient function and highest step at that time. Getting further confirms the quarantine."""
+    reached: Progress
+    """Progress since this mark confirms the quarantine."""
 
 
 class Suspicions(msgspec.Struct):
@@ -381,10 +382,6 @@ class Suspicions(msgspec.Struct):
     """For each checkpoint not known to be damaged, the nodes that failed to read it since the last progress."""
     exclusion_count: int = 0
     """How often nodes were excluded for failing to read, since the last progress."""
-
-    def unconfirmed(self, function: int, step: int) -> list[Suspicion]:
-        """Return the quarantines that may still be lifted in a job whose highest step in `function` is `step`."""
-        return [suspicion for suspicion in self.known if (function, step) <= suspicion.reached]
 
 
 class StepTally(msgspec.Struct):

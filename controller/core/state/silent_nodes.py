@@ -2,6 +2,7 @@
 
 from dataclasses import dataclass, field
 
+from .progress import Progress
 from .roster import AgentRecord
 
 
@@ -41,8 +42,6 @@ class SilentNodes:
     """The job's age when all silent nodes were back, unless a round has been excused for that."""
     returned_nodes: set[str] = field(default_factory=set[str])
     """The nodes that were silent in the outage that has ended at `ended_at_age_s`."""
-    explained_rounds: dict[int, set[str]] = field(default_factory=dict[int, set[str]])
-    """The silent nodes of each round that has failed because of an outage. A requeue excludes none of them for it."""
-    excused_step: int = -1
+    excused_since: Progress | None = None
     excused_count: int = 0
-    """How many failed rounds were excused while `excused_step` was the highest step."""
+    """How many failed rounds were excused without progress since `excused_since`."""

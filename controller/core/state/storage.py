@@ -2,6 +2,7 @@
 
 import msgspec
 
+from .doubts import Reason
 from .roster import SlotRecord
 
 RoundAndStep = tuple[int, int]
@@ -49,8 +50,8 @@ class TentativeRestart(msgspec.Struct):
     fixed_size: int
     """The two sizes of `JobState` before the restart was planned."""
     needed_bytes: int
-    drained: list[SlotRecord] = []
-    slow: list[SlotRecord] = []
+    doubts: list[tuple[Reason, SlotRecord]] = []
+    """The doubts that the restart has added."""
     waiting: set[int] = set()
     """The ranks that wait in `should_stop` with their training state."""
     step: int = -1

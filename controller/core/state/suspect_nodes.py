@@ -1,10 +1,13 @@
 """The evidence against nodes on which failures recur; see `policies/nodes/suspect_nodes.py`."""
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 import msgspec
+from msgspec.structs import replace
 
 from ....protocol.faults import Fault
+from ....protocol.names import NO_ROUND
+from .progress import Progress
 
 
 @dataclass(slots=True)
@@ -18,12 +21,13 @@ class NodeStreak:
 
 
 @dataclass(slots=True)
-class FailedImport:
-    """The first process that an import has ended before the first round; see `processes/failed_imports.py`."""
+class FailedImports:
+    """The nodes on which an import has ended a process before the first round; see `processes/failed_imports.py`."""
 
-    node: str
-    fault: Fault
-    is_decided: bool = False
+    faults: dict[str, Fault] = field(default_factory=dict[str, Fault])
+    undecided: list[str] = field(default_factory=list[str])
+    awaiting: set[str] = field(default_factory=set[str])
+    """The nodes that have had that error in the current round, while it waits for the others."""
 
 
 class Exclusion(msgspec.Struct, frozen=True):
@@ -31,7 +35,7 @@ class Exclusion(msgspec.Struct, frozen=True):
 
     ranks: the ranks that have left the slots.
     symptom, failures: as in the `NodeStreak` that has led to the exclusion.
-    reached: the resilient function and the step beyond which the exclusion is confirmed.
+    reached: progress since this mark confirms the exclusion.
     is_refuted: the failure has recurred without the node.
     """
 
@@ -40,5 +44,8 @@ class Exclusion(msgspec.Struct, frozen=True):
     ranks: tuple[int, ...]
     symptom: str
     failures: int
-    reached: tuple[int, int]
+    reached: Progress
     is_refuted: bool = False
+
+    def for_next_attempt(self) -> "Exclusion":
+        return replace(self, reached=replace(self.reached, round=NO_ROUND))

@@ -1,4 +1,4 @@
-"""The nodes on which saves fail, and their test writes; see `phases/unwritable_nodes.py`."""
+"""The nodes on which saves fail, and their test writes; see `policies/moves/unwritable_nodes.py`."""
 
 from typing import NamedTuple
 
@@ -32,12 +32,6 @@ class UnwritableNodes(msgspec.Struct):
     """The nodes of the running test. None stands for a missing result."""
     last_tested_round: int = NO_ROUND
     """The latest round that was tested after all its ranks had returned."""
-    suspects: dict[str, str] = {}
-    """The error of each suspect's test write."""
-    failed_at_end: set[str] = set()
-    """The nodes whose save has failed after the function had completed, when no test follows."""
-    unfit_spares: set[str] = set()
-    """The nodes without ranks whose latest test write has not succeeded."""
     explained: str | None = None
     """The reason for which the log has last said that the ranks stay."""
     moved: dict[int, str] = {}
@@ -46,7 +40,3 @@ class UnwritableNodes(msgspec.Struct):
     """The moves since the last commit."""
     has_followed: bool = False
     """Whether the error has followed a rank to another node since the last commit."""
-
-    def is_doubted(self, node: str) -> bool:
-        """Whether other nodes should do the work on the durable tier, if they can."""
-        return node in self.suspects or node in self.failed_at_end or node in self.unfit_spares

@@ -1,11 +1,7 @@
 """Which incidents count against a node."""
 
 import pytest
-from msgspec.structs import replace
 
-from perdure.cli.inspect_command import node_advice
-from perdure.cli.launch.bad_nodes import bad_nodes
-from perdure.controller.history.reader import HistoryReader
 from perdure.controller.history.records import AttemptEnded
 from perdure.controller.model.build import build_model
 from perdure.protocol.faults import ErrorOrigin, Fault, FaultKind
@@ -15,7 +11,6 @@ from perdure.protocol.reports.checked_step import REJECTED, CheckedStep
 
 from ...mentions import Mentions
 from ..core.agents.rejections import NAN
-from ..core.harness_with_saves import SavingHarness
 from ..synthetic_history import Past
 
 SCRIPTS = {"error": "RuntimeError", "message": "RuntimeError: on purpose"}
@@ -45,19 +40,20 @@ def model_of(path, faults):
 
 
 @pytest.mark.parametrize(
-    ("faults", "drains", "repeated"),
+    ("faults", "checks", "repeated"),
     [
         ((SCRIPTS, KILL), [False, False], {}),
         ((SCRIPTS, ANOTHER), [False, False], {}),
         ((SCRIPTS, DEVICES, KILL), [False, True, True], {"n0": 2}),
-        ((SCRIPTS, SCRIPTS), [True, True], {"n0": 2}),
+        ((SCRIPTS, SCRIPTS), [False, False], {}),
         ((UNREADABLE, UNREADABLE), [False, False], {}),
     ],
 )
-def test_the_scripts_error_counts_against_its_node_only_if_it_recurs_there(tmp_path, faults, drains, repeated):
+def test_only_faults_that_the_node_can_have_caused_count_against_it(tmp_path, faults, checks, repeated):
     model = model_of(tmp_path, faults)
-    assert [incident.action.startswith("drain the node") for incident in model.incidents] == drains
+    assert [incident.action.startswith("have the node checked") for incident in model.incidents] == checks
     assert model.repeated_nodes == repeated
+    assert not any(incident.remedy.blames_node for incident in model.incidents), "the controller has blamed no node"
 
 
 @pytest.mark.parametrize(
@@ -82,18 +78,6 @@ def test_the_advice_does_not_blame_the_program_for_a_failing_disk(tmp_path, mess
 def test_a_lack_of_memory_counts_against_no_node(tmp_path):
     fault = {"error": "OutOfMemoryError", "message": "OutOfMemoryError: CUDA out of memory"}
     assert model_of(tmp_path, (fault, fault)).repeated_nodes == {}
-
-
-@pytest.mark.parametrize(
-    ("faults", "action", "nodes"), [((SCRIPTS, SCRIPTS), "take it out", ["n0"]), ((SCRIPTS,), "drain the node", [])]
-)
-def test_the_nodes_to_exclude_do_not_depend_on_the_wording_of_the_advice(tmp_path, faults, action, nodes):
-    model = model_of(tmp_path, faults)
-    incidents = [replace(incident, action=action) for incident in model.incidents]
-    assert bad_nodes(SavingHarness((1, 1)).open().state, incidents) == nodes
-    ended = replace(model, incidents=incidents, end=AttemptEnded(0.0, 1, "failed"))
-    advice = node_advice(ended, HistoryReader(tmp_path).read()[-1], tmp_path)
-    assert advice.partition("--exclude=")[2].split() == nodes
 
 
 @pytest.mark.parametrize("origin", [ErrorOrigin.END_OF_DATA, ErrorOrigin.END_OF_STREAM])

@@ -332,9 +332,8 @@ def end_if_repeated(job: JobState, blame: RootCause) -> bool:
     state = job.file_systems
     if state.stall is not Stall.OVERDUE and state.overdue_read_round != job.round.index:
         return False
-    progress = (job.completed, job.budget.reached)
-    if state.restarted_at is None or progress > state.restarted_at:
-        state.restarted_at = progress
+    if state.restarted_at is None or job.has_advanced(state.restarted_at):
+        state.restarted_at = job.progress
         return False
     reason = f"2 failures in a row point to {Component.FILE_SERVER.value}: {wording.root_cause(blame)}"
     return job.end(ExitCode.NO_PROGRESS, reason, retry=True)

@@ -12,25 +12,34 @@ Rules:
 
 from collections.abc import Iterable, Mapping
 from statistics import median_high
+from typing import NamedTuple
 
 from msgspec.structs import replace
 
 from .....protocol.faults import LINK_FLAP
+from .....protocol.host.grouping import grouped
 from .....protocol.host.text import counted, first_few
 from .....protocol.log_events.faults import NodeHealthEvent
 from .....protocol.names import NO_ROUND
-from .....protocol.reports.node_health import ActivePort, HealthFinding, NodeHealth, Problem
-from ...saves.resume import reached
+from .....protocol.reports.node_health import ActivePort, NodeHealth, Problem
 from ...state import wording
-from ...state.bad_ports import PortFailure
-from ...state.budget import LONG_ROUND_S
+from ...state.doubts import Doubt, Reason
 from ...state.job_state import JobState
+from ...state.progress import Progress
 from ...state.roster import AgentRecord, SlotRecord
 
 MOST_NODES = 2
 """The most nodes that are blamed for ports that fail together."""
 NODES_DESCRIBED = 3
 """The most nodes whose ports the warning at the start lists."""
+
+
+class _Failure(NamedTuple):
+    """The ports of one node that have gone down, and the slots that are nearest to them."""
+
+    text: str
+    slots: list[SlotRecord]
+    since: Progress
 
 
 def failed_nodes(job: JobState) -> list[str]:
@@ -40,89 +49,81 @@ def failed_nodes(job: JobState) -> list[str]:
     """
     if job.ports.outage_round == job.round.index:
         return []
-    down = _down_by_node(job)
-    with_ranks = (node for node in job.ports.blamed if node in job.round.ranks_on)
-    return [node for node in with_ranks if node in down or _is_recent(job, job.ports.blamed[node])]
-
-
-def dead_nodes(job: JobState) -> set[str]:
-    """Return the blamed nodes whose port is still down. After a requeue, such a node would be a useless spare."""
-    return job.ports.blamed.keys() & _down_by_node(job).keys()
+    return [node for node in job.nodes.nodes_with(Reason.DEAD_PORT, Reason.FLAPPED) if node in job.round.ranks_on]
 
 
 # ---- the evidence ---------------------------------------------------------------------------------------------
 
 
-def note_down(job: JobState, agent: AgentRecord, findings: Iterable[HealthFinding]) -> None:
-    """Record which of the agent's ports are down, from the findings of its latest message."""
-    down = tuple(finding for finding in findings if finding.problem is Problem.LINK_DOWN)
-    known = job.ports.down.get(agent.name)
-    if not down:
-        job.ports.down.pop(agent.name, None)
-    elif known is None or known.findings != down:
-        job.ports.down[agent.name] = _failure_now(job, down)
+def review(job: JobState, node: str) -> None:
+    """Let a node whose port has been blamed give way for as long as a port is down. Call this after each report."""
+    if not job.nodes.has(node, Reason.PORT_FAILED_BEFORE):
+        return
+    slots = job.roster.slots_on(node)
+    job.nodes.clear(Reason.DEAD_PORT, [node, *slots])
+    if down := [record for record in slots if job.nodes.has(record, Reason.PORT_DOWN)]:
+        # The node leaves as a whole. If the hot spares are too few for that, the slots nearest to its port do.
+        job.doubt(Reason.DEAD_PORT, [node, *down], _port_down_on(job, down).text)
 
 
 def conclude(job: JobState) -> None:
     """Blame the nodes whose ports have failed. Call this when a failed round is closed."""
-    state = job.ports
     flapped = _take_flaps(job)
-    down = _down_by_node(job)
-    recent = flapped | {node: failure for node, failure in down.items() if _is_recent(job, failure)}
-    # The training has gone on without these ports. They are counted apart, so that they cannot hide a new failure.
-    older = {node: failure for node, failure in down.items() if node not in recent and node not in state.blamed}
+    slots_down = (record for record in job.nodes.slots_with(Reason.PORT_DOWN) if not record.agent.lost)
+    down = {node: _port_down_on(job, slots) for node, slots in grouped((r.node, r) for r in slots_down).items()}
+    recent = flapped | {node: failure for node, failure in down.items() if not job.has_advanced(failure.since)}
     if len(recent) > MOST_NODES:
-        _blame_fabric(job, list(recent), is_new=bool(flapped) or state.outage_round != job.round.index - 1)
+        _blame_fabric(job, list(recent), is_new=bool(flapped) or job.ports.outage_round != job.round.index - 1)
         return
+    # The training has gone on without these ports. They are counted apart, so that they cannot hide a new failure.
+    older = [node for node in down if node not in recent and not job.nodes.has(node, Reason.PORT_FAILED_BEFORE)]
     if len(older) <= MOST_NODES:
-        recent |= older
+        recent |= {node: down[node] for node in older}
     for node, failure in recent.items():
-        if state.blamed.get(node) != failure:
-            state.blamed[node] = failure
-            _log_blame(job, node, failure)
+        _blame(job, node, failure)
 
 
-def _take_flaps(job: JobState) -> dict[str, PortFailure]:
+def _take_flaps(job: JobState) -> dict[str, _Failure]:
     """Return the nodes whose check after the failed round has found that a link went down."""
-    flapped: dict[str, PortFailure] = {}
+    flapped: dict[str, _Failure] = {}
     for agent in job.roster.agents.values():
         if agent.lost or agent.health is None or agent.health.round != job.round.index:
             continue
-        flaps = tuple(finding for finding in agent.health.findings if finding.problem is Problem.LINK_FLAP)
+        flaps = [finding for finding in agent.health.findings if finding.problem is Problem.LINK_FLAP]
         if not flaps:
             continue
-        flapped[agent.node] = _failure_now(job, flaps)
+        nearest = {finding.index for finding in flaps}
+        slots = [record for record in agent.slots.values() if record.index in nearest]
+        flapped[agent.node] = _Failure(_joined(finding.text for finding in flaps), slots, job.progress)
         # The round's last step may have been unknown when the port was reported down.
-        if (known := job.ports.down.get(agent.name)) is not None:
-            job.ports.down[agent.name] = _failure_now(job, known.findings)
+        for record in agent.slots.values():
+            if (known := job.nodes.of(Reason.PORT_DOWN).get(record)) is not None:
+                job.nodes.note(record, Doubt(Reason.PORT_DOWN, known.text, job.progress))
     return flapped
 
 
-def _down_by_node(job: JobState) -> dict[str, PortFailure]:
-    agents = job.roster.agents
-    return {agents[name].node: failure for name, failure in job.ports.down.items() if not agents[name].lost}
+def _port_down_on(job: JobState, slots: list[SlotRecord]) -> _Failure:
+    doubts = [job.nodes.of(Reason.PORT_DOWN)[record] for record in slots]
+    return _Failure(_joined(doubt.text for doubt in doubts), slots, max(doubt.since for doubt in doubts))
 
 
-def _failure_now(job: JobState, findings: tuple[HealthFinding, ...]) -> PortFailure:
-    # One more step, because a rank may or may not report the next step before the failure interrupts it.
-    return PortFailure(findings, job.round.index, (job.budget.counts_from, job.budget.reached + 1))
+def _joined(texts: Iterable[str]) -> str:
+    return ", and ".join(dict.fromkeys(texts))
 
 
-def _is_recent(job: JobState, failure: PortFailure) -> bool:
-    """Whether the training has made no progress since the failure."""
-    budget = job.budget
-    if reached.highest_step(job) < 0 and failure.round < job.round.index and job.round.times.ran_s >= LONG_ROUND_S:
-        return False  # the trainer reports no steps
-    return (budget.counts_from, budget.reached) <= failure.reached
-
-
-def _log_blame(job: JobState, node: str, failure: PortFailure) -> None:
-    text = ", and ".join(dict.fromkeys(finding.text for finding in failure.findings))
+def _blame(job: JobState, node: str, failure: _Failure) -> None:
+    doubt = Doubt(Reason.PORT_FAILED_BEFORE, failure.text, failure.since)
+    if job.nodes.of(Reason.PORT_FAILED_BEFORE).get(node) == doubt:
+        return
+    job.nodes.note(node, doubt)
+    for place in (node, *failure.slots):
+        job.nodes.note(place, Doubt(Reason.FLAPPED, failure.text, failure.since))
+    review(job, node)
     consequence = "other nodes are preferred"
     if node in job.round.ranks_on:
         consequence = "a hot spare takes over if there is one"
     host = job.roster.on_node(node)[0].host
-    job.log(NodeHealthEvent(f"node {node}: {text}; {consequence}", level="warning", host=host))
+    job.log(NodeHealthEvent(f"node {node}: {failure.text}; {consequence}", level="warning", host=host))
 
 
 def _blame_fabric(job: JobState, nodes: list[str], *, is_new: bool) -> None:
@@ -159,9 +160,12 @@ def compare_nodes(job: JobState) -> None:
     usual_rate = median_high(top_rates)
     counts = {node: sum(port.rate_gbps >= usual_rate for port in ports) for node, ports in state.at_start.items()}
     usual_count = median_high(counts.values())
-    known = set(state.degraded)
-    state.degraded = sorted((node for node in counts if counts[node] < usual_count), key=lambda node: counts[node])
-    new = {node: state.at_start[node] for node in state.degraded if node not in known}
+    degraded = sorted((node for node in counts if counts[node] < usual_count), key=lambda node: counts[node])
+    new = {node: state.at_start[node] for node in degraded if not job.nodes.has(node, Reason.DEGRADED_PORTS)}
+    job.nodes.clear(Reason.DEGRADED_PORTS)
+    for node in degraded:
+        text = _describe_ports(state.at_start[node])
+        job.doubt(Reason.DEGRADED_PORTS, [node], text, weight=usual_count - counts[node])
     if new:
         _warn_of_degraded(job, new, f"{counted(usual_count, 'active port')} of {usual_rate:g} Gb/s")
 
@@ -180,39 +184,3 @@ def _describe_ports(ports: tuple[ActivePort, ...]) -> str:
     rates = sorted({port.rate_gbps for port in ports})
     groups = (f"{' '.join(port.name for port in ports if port.rate_gbps == rate)} at {rate:g} Gb/s" for rate in rates)
     return " and ".join(groups)
-
-
-# ---- what the next round does without, worst first ------------------------------------------------------------
-
-
-def dead_groups(job: JobState) -> list[list[SlotRecord]]:
-    """Return the groups of slots behind a port that is down. In an outage, that moves no rank."""
-    down = _down_by_node(job)
-    avoided = (node for node in down if node in job.ports.blamed or node not in job.round.ranks_on)
-    return _groups(job, {node: down[node] for node in avoided})
-
-
-def flapped_groups(job: JobState) -> list[list[SlotRecord]]:
-    """Return the groups of slots whose port has failed since the last progress."""
-    return _groups(job, {node: failure for node, failure in job.ports.blamed.items() if _is_recent(job, failure)})
-
-
-def worse_slots(job: JobState) -> list[SlotRecord]:
-    """Return the slots of the nodes whose port has ever failed, and of the degraded nodes."""
-    return [slot for node in (*job.ports.blamed, *job.ports.degraded) for slot in _slots_on(job, node)]
-
-
-def _groups(job: JobState, failures: Mapping[str, PortFailure]) -> list[list[SlotRecord]]:
-    """Return each node as a whole. If the hot spares are too few for that, the slots nearest to its port follow."""
-    groups: list[list[SlotRecord]] = []
-    # Hot spares come first, so that no rank moves to a node that is just as bad.
-    for node in sorted(failures, key=lambda node: node in job.round.ranks_on):
-        slots = _slots_on(job, node)
-        nearest = {finding.index for finding in failures[node].findings}
-        groups.append(slots)
-        groups += [job.excluded_with(slot) for slot in slots if slot.index in nearest]
-    return groups
-
-
-def _slots_on(job: JobState, node: str) -> list[SlotRecord]:
-    return [record for agent in job.roster.on_node(node) for record in agent.slots.values()]

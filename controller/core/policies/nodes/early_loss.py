@@ -27,17 +27,17 @@ from ...saves import orders
 from ...saves.trust import trust
 from ...state.blame import FaultReport
 from ...state.commands import EndSession, Log
+from ...state.doubts import Reason
 from ...state.events import AbortIgnored
 from ...state.job_state import EarlyLoss, JobState
 from ...state.node_checks import is_unchecked
 from ...state.phase import JobPhase
-from ...state.roster import ALIVE, COMING, LEAVING, AgentRecord
-from ..placement.segments import count_usable
+from ...state.roster import AgentRecord
+from ..placement import spares
 
 TIMEOUT_SHARE = 0.2
 """The share of `heartbeat_timeout` for which an agent may ignore the abort. By default, that covers three resends."""
 
-_USABLE = (ALIVE | COMING) - LEAVING
 _LOST = (FaultKind.NODE_LOST, FaultKind.AGENT_LOST)
 
 
@@ -83,6 +83,7 @@ def clear_if_back(job: JobState, name: AgentName) -> None:
             job.round.faults.add(replace(report.fault, peer_error=True), report.rank, job.now)
     else:
         job.budget.rank_faults = max(job.budget.rank_faults - loss.rank_count, 0)
+    job.nodes.clear(Reason.LOST, [agent.node])
     text = f"agent {agent.name} was only slow or unreachable, so its loss does not count against node {agent.node}"
     job.commands.append(Log.of(NodeBackEvent(text, host=agent.host, node=agent.node), loss.round))
 
@@ -103,7 +104,9 @@ def _can_do_without(job: JobState, silent: Collection[AgentRecord]) -> bool:
     ranks = {rank for rank, record in job.round.assignments.items() if record.node in nodes}
     if not _have_others_reported(job, nodes, ranks):
         return False
-    return _may_restart(job, len(ranks)) and _has_spares(job, nodes) and _keeps_all_work(job, nodes, ranks)
+    slots = [record for node in sorted(nodes) for record in job.roster.slots_on(node)]
+    has_spares = spares.can_replace(job, slots, Reason.LOST, coming=True)
+    return _may_restart(job, len(ranks)) and has_spares and _keeps_all_work(job, nodes, ranks)
 
 
 def _have_others_reported(job: JobState, nodes: Set[str], ranks: Set[int]) -> bool:
@@ -122,17 +125,6 @@ def _may_restart(job: JobState, lost_count: int) -> bool:
     if limit is None:
         return True
     return job.budget.rank_faults + job.round.faults.attribute().culprit_count + lost_count <= limit
-
-
-def _has_spares(job: JobState, nodes: Set[str]) -> bool:
-    """Whether the other nodes can run a world of the same size."""
-    others = [record for record in job.roster.slots() if record.node not in nodes]
-    usable = {record for record in others if record.standing in _USABLE and record.agent.attached}
-    if job.settings.granularity == "node":
-        broken = {record.node for record in others if record not in usable}
-        usable = {record for record in usable if record.node not in broken}
-    staying = [record for record in others if record in usable and not (record.suspect or record.agent.evicted)]
-    return count_usable(staying, job.settings.segment_size) >= job.round.size
 
 
 def _keeps_all_work(job: JobState, nodes: Set[str], ranks: Set[int]) -> bool:

@@ -1,23 +1,18 @@
 """The conditions for a preventive move. Each `why_` function returns the reason against it, or None."""
 
-from collections.abc import Mapping
-
 from .....protocol.control.script_requests import InexactResumes
 from .....protocol.optional.parts import OptionalPart
 from .....protocol.remarks import Topic
-from .....protocol.reports.node_health import LESSER, Damage, HealthFinding, Problem
+from .....protocol.reports.node_health import Damage
 from ...saves.trust import trust
+from ...state.doubts import Reason
 from ...state.job_state import JobState
-from ...state.roster import SlotRecord
-from ..placement.segments import count_usable
 
 MOVES_LIMIT = 3
 MOVES_PERIOD_S = 3600.0
 """A job plans at most MOVES_LIMIT moves in this time. Each costs a restart, and may take the ranks of several nodes."""
 FIRST_RETRY_S = 300.0
 """The wait after a move was called off. It doubles with each further one."""
-
-Findings = Mapping[SlotRecord, HealthFinding]
 
 
 def on_inexact_resumes(job: JobState, report: InexactResumes) -> None:
@@ -44,8 +39,8 @@ def why_no_round(job: JobState) -> str | None:
 
 def has_memory_error(job: JobState) -> bool:
     """Whether a rank uses a GPU with an uncorrectable memory error."""
-    of_ranks = (finding for record, finding in job.preventive.by_slot.items() if record.rank is not None)
-    return any(finding.problem is Problem.BROKEN_GPU and finding.damage is Damage.MEMORY for finding in of_ranks)
+    failing = job.nodes.slots_with(Reason.FAILING_GPU)
+    return any(record.rank is not None and doubt.weight == Damage.MEMORY for record, doubt in failing.items())
 
 
 def why_no_save(job: JobState) -> str | None:
@@ -80,34 +75,19 @@ def why_too_soon(job: JobState) -> str | None:
     return None
 
 
-def replaceable(job: JobState, findings: Findings) -> dict[SlotRecord, HealthFinding]:
-    """Return those of the `findings`, which are worst first, whose ranks healthier hot spares can take right now."""
-    healthy, acceptable = _find_spares(job)
-    staying = set(job.round.assignments.values())
-    chosen: dict[SlotRecord, HealthFinding] = {}
-    for record, finding in findings.items():
-        spares = acceptable if finding.problem is Problem.BROKEN_GPU else healthy
-        leaving = staying.intersection(job.excluded_with(record))
-        if leaving and len(staying) - len(leaving) + len(spares) < job.round.size:
-            continue
-        if leaving and count_usable((staying - leaving) | spares, job.settings.segment_size) < job.round.size:
-            continue
-        staying -= leaving
-        chosen[record] = finding
-    return chosen
-
-
-def _find_spares(job: JobState) -> tuple[set[SlotRecord], set[SlotRecord]]:
-    """Return the ready hot spares without any finding, and those with at most lesser ones."""
-    state = job.preventive
-    ready = job.roster.candidates(job.completed, job.settings.granularity)
-    acceptable = {each for each in ready if each.rank is None and each.agent.attached and not each.agent.evicted}
-    acceptable -= state.left
-    for record in job.roster.doubted:
-        acceptable.difference_update(job.excluded_with(record))
-    healthy = set(acceptable)
-    for record, finding in state.findings(job.roster).items():
-        healthy.difference_update(job.excluded_with(record))
-        if finding.problem not in LESSER:
-            acceptable.difference_update(job.excluded_with(record))
-    return healthy, acceptable
+def checkpoint_refusal(job: JobState, *, keeps: bool) -> str:
+    """Return why the job cannot save a checkpoint on request, or an empty string."""
+    if job.round.is_unmodified_script:
+        return "the script runs without perdure's loop or --framework, so only the script itself can save its state"
+    if why := job.command_limits.refusals.get("checkpoint"):
+        return why
+    saves_itself = job.command_limits.saves_itself or job.script.own_saves_round >= job.budget.first_round
+    if job.round.assignments and not job.keeps_saves and not saves_itself:
+        return "the job has no checkpoint directory: start it with --save"
+    if keeps and saves_itself:
+        return (
+            "--keep has no effect on the checkpoints that the framework writes: leave it out, and copy the checkpoint"
+        )
+    if keeps and job.round.assignments and job.settings.save is None:
+        return "--keep needs save, because the local tier holds only the newest checkpoints: leave it out"
+    return ""

@@ -5,7 +5,7 @@ Rules:
    is stopping does not wait.
 2. A slot with a broken GPU, or on a node whose `node_health_command` has failed, stays empty for the rest of the job.
    Its rank first leaves the round in the usual way, because it may have a checkpoint to write.
-3. A doubt excludes nothing. Until the next check, `phases/planning.py` prefers other slots if there are enough.
+3. A doubt excludes nothing. Until the next check, the next round prefers other slots if there are enough.
    A broken GPU that a slot is only guessed to use is a doubt too, until the slot's rank fails with an error of CUDA:
    a process cannot report a GPU on which it gets no context.
 4. A rank's broken GPU is the root cause of the round, and its link flap can be. Other findings only annotate the cause.
@@ -18,11 +18,13 @@ from .....protocol.faults import DEVICE_FAULT, LINK_FLAP, DeviceError, Fault, Fa
 from .....protocol.log_events.faults import NodeHealthEvent, SlotEmptyEvent
 from .....protocol.reports.node_health import HealthFinding, NodeHealth, Problem
 from ...state import wording
+from ...state.doubts import Reason
 from ...state.file_systems import Stall
 from ...state.job_state import JobState
 from ...state.node_checks import is_unchecked
 from ...state.phase import JobPhase
 from ...state.roster import ALIVE, SlotRecord, SlotStatus
+from ..placement import spares
 from . import bad_ports, early_findings
 
 _EXCLUDING = (Problem.BROKEN_GPU, Problem.BAD_NODE)
@@ -56,7 +58,7 @@ def on_report(job: JobState, report: NodeHealth) -> None:
     # A finding about the node also concerns its other agents, whichever of them has joined first.
     agents = [each for each in roster.on_node(agent.node) if not each.lost]
     slots = [record for each in agents for record in each.slots.values()]
-    roster.doubted.difference_update(slots)
+    job.nodes.clear(Reason.DOUBTFUL_CHECK, slots)
     for health in filter(None, (each.health for each in agents)):
         for finding in health.findings:
             if finding.problem is Problem.MINOR:
@@ -65,7 +67,7 @@ def on_report(job: JobState, report: NodeHealth) -> None:
             if finding.problem in _EXCLUDING:
                 exclude(job, concerned, finding)
             elif finding.problem in _DOUBTS:
-                roster.doubted.update(concerned)
+                job.doubt(Reason.DOUBTFUL_CHECK, concerned, finding.text)
                 continue
             elif finding.problem is Problem.LINK_DOWN and _has_flap(health, finding):
                 continue  # the flap already names the link
@@ -91,8 +93,8 @@ def exclude(job: JobState, records: list[SlotRecord], finding: HealthFinding) ->
     records = [record for record in records if record.defect is None]
     if not records:
         return
-    for record in records:
-        record.defect = finding
+    reason = Reason.BROKEN_GPU if finding.problem is Problem.BROKEN_GPU else Reason.DEFECT
+    job.doubt(reason, records, finding.text)
     job.roster.defective += records
     first = records[0]
     who = first.slot
@@ -102,7 +104,7 @@ def exclude(job: JobState, records: list[SlotRecord], finding: HealthFinding) ->
     if first.has_broken_gpu and job.settings.granularity == "node":
         why += f"; so node {first.node} is excluded from the next round (granularity=node)"
     brief = f"{who} is no longer used: {why}"
-    if first in job.round.rank_of and job.has_spare_for(first):
+    if first in job.round.rank_of and spares.can_replace(job, job.excluded_with(first), reason):
         brief += "; a hot spare is ready to take over"
     text = f"{who} stays empty: {why}"
     job.log(SlotEmptyEvent(text, level="error", slot=first.slot, host=first.agent.host, brief=brief))
@@ -161,6 +163,6 @@ def give_up_checks(job: JobState, limit: str) -> None:
     """Name the nodes that have not reported their check, and prefer others to them."""
     late = [record for record in job.roster.slots() if is_unchecked(record, job.round)]
     if late:
-        job.roster.doubted.update(late)
+        job.doubt(Reason.DOUBTFUL_CHECK, late, f"no result {limit}")
         nodes = wording.listing(dict.fromkeys(record.node for record in late))
         job.log(NodeHealthEvent(f"no result of the health check from {nodes} {limit}", level="warning"))

@@ -125,7 +125,7 @@ def _testable_slots(job: JobState) -> dict[str, dict[int, SlotRecord]]:
     in_rank_order = [record for _, record in sorted(job.round.assignments.items())]
     for record in (*in_rank_order, *job.roster.slots()):
         agent = record.agent
-        if agent.pair_backend and agent.attached and not (agent.lost or agent.evicted or record.suspect):
+        if agent.pair_backend and agent.attached and not (agent.lost or agent.evicted or record.is_excluded):
             slots.setdefault(record.node, {}).setdefault(record.index, record)
     return slots
 

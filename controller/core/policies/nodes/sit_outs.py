@@ -5,7 +5,7 @@ The error of a bad path appears at either of its ends, so the node that reports 
    given up waiting reports nothing about its node.
 2. If more than a few nodes report, or all do, no node is the cause, unless every report involves the same one.
 3. Each suspect sits out one round while a hot spare has its ranks, the most often mentioned first.
-4. A node whose round succeeds stays *benched*: it gets ranks only if no other node is left, also in later attempts.
+4. A node whose round succeeds stays doubted: it gets ranks only if no other node is left, also in later attempts.
    An outage may have ended in that very round, so the next requeue avoids the node only if the same few nodes
    had kept reporting.
 5. If the spare has the failure too, that has followed the ranks. A requeue then avoids no suspect. A spare that
@@ -28,9 +28,10 @@ from .....protocol.host.text import counted
 from .....protocol.log_events.blame import SitOutEvent
 from ...state.blame import FaultReport, RootCause, Strength, symptom_of
 from ...state.budget import SAME_FAILURE_LIMIT
+from ...state.doubts import Reason
 from ...state.infrastructure import Component, Evidence, Suspect
 from ...state.job_state import JobState
-from ..placement.segments import count_usable
+from ..placement import spares
 from . import bad_ports, suspect_nodes
 from .named_peers import PeerNames
 
@@ -46,9 +47,6 @@ SETTLED_ROUNDS = 2
 RECENT_ROUNDS = 4
 """If this many rounds in a row involve only the ends of one path, earlier reports of other nodes are a second fault."""
 
-BENCHED_LIMIT = 8
-"""How many benched nodes are remembered."""
-
 _ECHO = re.compile("closed by|connection closed|reset by peer|broken pipe|was aborted", re.IGNORECASE)
 """The errors that any rank gets once its peer has failed and closed its connections."""
 
@@ -57,14 +55,12 @@ _ECHO = re.compile("closed by|connection closed|reset by peer|broken pipe|was ab
 
 
 def note_round(job: JobState, blame: RootCause) -> None:
-    """Update the nodes that are in doubt after any failed round. Call this before the budget is charged."""
-    failed = job.budget.failed_nodes
-    if job.budget.has_progressed:
-        job.retries.benched = job.benched_nodes
-        for node in failed.keys() & job.round.ranks_on.keys():
-            del failed[node]
-    if blame.cause.strength is Strength.CULPRIT and not blame.cause.fault.of_job:
-        failed.setdefault(job.round.assignments[blame.cause.rank].node, job.round.index)
+    """Doubt the node that has caused any failed round."""
+    if blame.cause.strength is not Strength.CULPRIT or blame.cause.fault.of_job:
+        return
+    node = job.round.assignments[blame.cause.rank].node
+    if not job.nodes.has(node, Reason.FAILED):
+        job.doubt(Reason.FAILED, [node], blame.cause.fault.message)
 
 
 def note_reports(job: JobState, blame: RootCause) -> None:
@@ -75,7 +71,7 @@ def note_reports(job: JobState, blame: RootCause) -> None:
     evidence.is_hidden_by_outage = _is_hidden_by_outage(evidence, reports)
     if evidence.is_hidden_by_outage:
         if streak.sitting_out is not None:
-            job.retries.avoided_nodes.discard(streak.sitting_out)  # it may only have noticed the outage first
+            job.nodes.clear(Reason.BAD_PATH, [streak.sitting_out])  # it may only have noticed the outage first
         return
     _end_sit_out(job)
     _note_stand_ins(job, evidence, reports)
@@ -110,12 +106,13 @@ def _is_hidden_by_outage(evidence: Evidence, reports: dict[str, FaultReport]) ->
 def _end_sit_out(job: JobState) -> None:
     """Let the suspect have ranks again, because the round has failed."""
     streak = job.budget.infrastructure
+    job.nodes.clear(Reason.SITS_OUT)
     if streak.sitting_out is None:
         return
-    job.retries.benched = [node for node in job.retries.benched if node != streak.sitting_out]
+    job.nodes.clear(Reason.SAT_OUT, [streak.sitting_out])
     # The suspect may have had ranks again, in the place of a node that was lost or excluded. That does not clear it.
     if streak.sitting_out not in job.round.ranks_on:
-        job.retries.avoided_nodes.discard(streak.sitting_out)
+        job.nodes.clear(Reason.BAD_PATH, [streak.sitting_out])
     streak.sitting_out = None
 
 
@@ -125,6 +122,9 @@ def _note_stand_ins(job: JobState, evidence: Evidence, reports: dict[str, FaultR
         # A node that was in doubt before it took these ranks may have brought the failure along.
         if report.rank in evidence.suspect_ranks and node not in evidence.suspects and not job.was_in_doubt(node):
             evidence.stand_ins.add(node)
+    job.nodes.clear(Reason.STOOD_IN)
+    if job.budget.infrastructure.component is Component.NETWORK:
+        job.doubt(Reason.STOOD_IN, sorted(evidence.stand_ins), Component.NETWORK.value)
 
 
 def _count_mentions(job: JobState, evidence: Evidence, reports: dict[str, FaultReport]) -> None:
@@ -165,7 +165,7 @@ def _is_second_sender(job: JobState, evidence: Evidence, cause: Fault) -> bool:
 
     A requeue shifts the ranks. A path that shows only one end has then moved on to another healthy sender.
     """
-    return len(evidence.suspects) == 1 and suspect_nodes.has_open_exclusion(job, symptom_of(cause))
+    return len(evidence.suspects) == 1 and bool(suspect_nodes.open_exclusions(job, symptom_of(cause)))
 
 
 def _suspects(job: JobState, evidence: Evidence) -> list[str]:
@@ -235,19 +235,9 @@ def candidates(job: JobState) -> list[str]:
     if is_of_network and len(job.round.ranks_on) == 2:
         nodes = list(evidence.suspects)  # all nodes of this job are also the ends of one path
     untried = [node for node in nodes if node in job.round.ranks_on and not evidence.suspects[node].has_sat_out]
-    return [node for node in untried if _can_do_without(job, node)]
-
-
-def _can_do_without(job: JobState, node: str) -> bool:
-    """Whether the ranks fit on other nodes. A spare that is known to be bad would prove nothing."""
-    settings = job.settings
-    with_bad_ports = chain(*bad_ports.dead_groups(job), *bad_ports.flapped_groups(job))
-    bad_nodes = {record.node for record in (*job.roster.doubted, *with_bad_ports)} | job.retries.avoided_nodes
-    bad_nodes.update(job.unwritable.suspects, job.unwritable.unfit_spares)
-    absent = {node, *bad_nodes.difference(job.round.ranks_on)}
-    expected = job.roster.expected(job.completed, settings.granularity, respawn=settings.respawn)
-    slots = [record for record in expected if record.node not in absent]
-    return count_usable(slots, settings.segment_size) >= job.round.size
+    return [
+        node for node in untried if spares.can_replace(job, job.roster.slots_on(node), Reason.SITS_OUT, coming=True)
+    ]
 
 
 def take_tested_suspects(job: JobState, nodes: list[str]) -> bool:
@@ -255,8 +245,8 @@ def take_tested_suspects(job: JobState, nodes: list[str]) -> bool:
     streak = job.budget.infrastructure
     for node in nodes:
         if node not in job.round.ranks_on:  # a hot spare sits out already, and is not behind the latest failure
-            _bench(job, node)
-            suspect_nodes.avoid_node(job, node, f"the hot spare {node} has failed the pair test")
+            _note_sat_out(job, node)
+            job.doubt(Reason.BAD_PATH, [node], "as a hot spare, it has failed the pair test")
     tested = [node for node in nodes if node in job.round.ranks_on]
     if not tested or not streak.count or job.closed is None:  # a rollback may have ended the streak
         return False
@@ -270,9 +260,8 @@ def take_tested_suspects(job: JobState, nodes: list[str]) -> bool:
     return True
 
 
-def _bench(job: JobState, node: str) -> None:
-    others = [other for other in job.retries.benched if other != node]
-    job.retries.benched = [node, *others][:BENCHED_LIMIT]
+def _note_sat_out(job: JobState, node: str) -> None:
+    job.doubt(Reason.SAT_OUT, [node], job.budget.infrastructure.component.value, weight=job.round.index)
 
 
 def begin(job: JobState, blame: RootCause) -> None:
@@ -282,16 +271,18 @@ def begin(job: JobState, blame: RootCause) -> None:
     suspect = streak.latest.suspects[node]
     suspect.has_sat_out = True
     streak.sitting_out = node
-    _bench(job, node)
+    _note_sat_out(job, node)
     is_one_path = len(streak.latest.suspects) <= AVOIDED_LIMIT and streak.latest.reports >= SAME_FAILURE_LIMIT
     is_consistent = is_one_path or (are_suspects_settled(job) and suspect.rounds > 1)
-    if is_consistent and not is_seen_only_by_rank_0(job, blame):
-        job.retries.avoided_nodes.add(node)  # `_end_sit_out` takes this back if the round fails
     job.budget.skip_backoff()
     role = "has reported the error" if suspect.has_reported else "is the peer in NCCL's error"
     if node in streak.latest.tested:
         role = "has failed the pair test"
     evidence = f"{counted(streak.count, 'failure')} in a row point to {streak.component.value}, and node {node} {role}"
+    job.doubt(Reason.SITS_OUT, [node], evidence)
+    job.nodes.leaving.update(dict.fromkeys(job.roster.slots_on(node), evidence))
+    if is_consistent and not is_seen_only_by_rank_0(job, blame):
+        job.doubt(Reason.BAD_PATH, [node], evidence)  # `_end_sit_out` takes this back if the round fails
     text = f"{evidence}: a hot spare takes its ranks, and keeps them if the training continues"
     job.log(SitOutEvent(text, level="warning", node=node))
 
@@ -306,7 +297,7 @@ def avoid_suspects(job: JobState) -> None:
         evidence = job.budget.infrastructure.evidence[component]
         assert evidence.last_fault is not None, "a suspect comes from a failure"
         suspect_nodes.note_exclusion(job, job.roster.slots_on(node), evidence.last_fault)
-        suspect_nodes.avoid_node(job, node, f"the failures of {component.value} involve node {node}")
+        job.doubt(Reason.BAD_PATH, [node], f"they point to {component.value}")
 
 
 def _to_avoid(job: JobState, component: Component, evidence: Evidence) -> list[str]:
@@ -325,7 +316,9 @@ def _to_avoid(job: JobState, component: Component, evidence: Evidence) -> list[s
     in_doubt = [node for node in nodes if job.was_in_doubt(node)]
     recurring = [node for node in nodes if evidence.suspects[node].rounds > 1]
     # A port that is down from the start is not reported as failed, because it may be unused.
-    degraded = [node for node in recurring if component is Component.NETWORK and node in job.ports.degraded]
+    degraded = [node for node in recurring if job.nodes.has(node, Reason.DEGRADED_PORTS)]
+    if component is not Component.NETWORK:
+        degraded = []
     return in_doubt or degraded or recurring
 
 

@@ -13,6 +13,7 @@ from .....protocol.reports.node_health import HealthFinding, Problem
 from .....protocol.reports.probes import ProbeReport
 from ...state import wording
 from ...state.blame import Strength
+from ...state.doubts import Reason
 from ...state.file_systems import Stall
 from ...state.job_state import JobState
 from ...state.phase import ENDING, Timer
@@ -33,7 +34,6 @@ def awaits_probes(job: JobState) -> bool:
 
 def conclude(job: JobState) -> None:
     """Blame the stalled nodes for a hang, and exclude those that were suspect. Call this when the round is closed."""
-    state = job.file_systems
     round = job.round
     stalled = {node: report for node, report in _stalled_nodes(job).items() if node in round.ranks_on}
     if not stalled or round.faults.attribute().cause.strength is Strength.CULPRIT:
@@ -41,18 +41,16 @@ def conclude(job: JobState) -> None:
     if _only_wait_for_other_node(job, stalled):
         return
     _blame(job, stalled)
-    progress = (job.completed, max(job.budget.reached, job.budget.furthest_step))
-    earlier = state.suspects
-    state.suspects = {}
+    earlier = job.nodes.nodes_with(Reason.STALLED)
+    job.nodes.clear(Reason.STALLED)
     for node, report in stalled.items():
-        if node in earlier and progress <= earlier[node]:
+        if node in earlier:
             _exclude(job, node, report)
         else:
-            # One more step, because a rank may or may not report the next step before it blocks.
-            state.suspects[node] = (progress[0], progress[1] + 1)
+            job.doubt(Reason.STALLED, [node], wording.listing(report.blocked))
             text = f"{_describe(node, report)}: the node is excluded if a restart fails there too"
             job.log(FileSystemEvent(text, level="warning"))
-    if state.suspects:
+    if job.nodes.of(Reason.STALLED):
         job.arm(Timer.STALLED_NODE, job.settings.startup_timeout)
 
 
@@ -63,8 +61,8 @@ def exclude_if_not_restarted(job: JobState) -> bool:
     has_excluded = False
     for node, report in _stalled_nodes(job).items():
         is_restarting = any(record.standing in _RESTARTING for record in job.roster.slots_on(node))
-        if is_restarting and node in job.file_systems.suspects:
-            del job.file_systems.suspects[node]
+        if is_restarting and job.nodes.has(node, Reason.STALLED):
+            job.nodes.clear(Reason.STALLED, [node])
             _exclude(job, node, report)
             has_excluded = True
     return has_excluded

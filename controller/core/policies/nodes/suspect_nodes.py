@@ -6,7 +6,8 @@
 2. A node is suspect if all of the repeated failures point to it, whichever of its ranks was first.
 3. An exclusion is an experiment, because an error in the code or the data can also hit only one node's ranks. Progress
    confirms it. It is refuted if the failure follows the ranks to another node, in this attempt or after a requeue.
-   Until the job makes progress, that failure then makes no further node suspect.
+   Until the job makes progress, that failure then makes no further node suspect. For an error of the script's own,
+   the exclusion is only a trial: no requeue avoids the node unless the training has advanced without it.
 4. A slot that always fails first is suspect even if other nodes fail similarly. A job of one node has only this rule.
 """
 
@@ -16,15 +17,13 @@ from msgspec.structs import replace
 
 from .....protocol.faults import DEVICE_FAULT, Fault, FaultKind
 from .....protocol.host.text import counted
-from .....protocol.log_events.blame import BadNodeEvent, NodeClearedEvent
-from ...saves.resume import reached
 from ...state.blame import RootCause, symptom_of
-from ...state.budget import LONG_ROUND_S
+from ...state.doubts import Reason
 from ...state.job_state import JobState
-from ...state.roster import LeftOut, SlotRecord
-from ...state.script_errors import is_bug, lacks_memory, may_come_from_node
+from ...state.roster import SlotRecord
+from ...state.script_errors import is_bug, is_own_error, lacks_memory, may_come_from_node
 from ...state.suspect_nodes import Exclusion, NodeStreak
-from ..placement.segments import keeps_segments
+from ..placement import spares
 
 EXCLUSIONS_KEPT = 8
 """How many unconfirmed exclusions are remembered."""
@@ -50,9 +49,7 @@ def note_failure(job: JobState, blame: RootCause) -> None:
         return
     symptom = symptom_of(blame.cause.fault)
     _extend_streak(job, _node_of(job, blame), symptom)
-    exclusions = [exclusion for exclusion in job.retries.exclusions if not _is_confirmed(job, exclusion)]
-    job.retries.exclusions = exclusions
-    if not any(exclusion.symptom == symptom and _refutes(job, blame, exclusion) for exclusion in exclusions):
+    if not any(_refutes(job, blame, exclusion) for exclusion in open_exclusions(job, symptom)):
         return
     job.budget.node_streak.node = None
     cleared = clear_excluded(job, symptom)
@@ -61,9 +58,9 @@ def note_failure(job: JobState, blame: RootCause) -> None:
         job.budget.streak.count += sum(exclusion.failures for exclusion in cleared)
 
 
-def has_open_exclusion(job: JobState, symptom: str) -> bool:
-    """Whether a node has been excluded for `symptom`, and the training has made no progress since."""
-    return any(each.symptom == symptom and not _is_confirmed(job, each) for each in job.retries.exclusions)
+def open_exclusions(job: JobState, symptom: str) -> list[Exclusion]:
+    """Return the exclusions for `symptom` since which the training has made no progress."""
+    return [exclusion for exclusion in job.retries.exclusions if exclusion.symptom == symptom]
 
 
 def is_refuted(job: JobState, cause: Fault) -> bool:
@@ -124,12 +121,6 @@ def _repeats_last_failure(job: JobState) -> bool:
     return job.budget.streak.first_round < job.round.index
 
 
-def _is_confirmed(job: JobState, exclusion: Exclusion) -> bool:
-    if reached.highest_step(job) < 0 and job.round.times.ran_s >= LONG_ROUND_S:
-        return True  # the trainer reports no steps
-    return (job.completed, job.budget.reached) > exclusion.reached
-
-
 def _refutes(job: JobState, blame: RootCause, exclusion: Exclusion) -> bool:
     """Whether a further failure with the symptom of `exclusion` shows that its node was not the cause."""
     node = job.budget.node_streak.node
@@ -158,11 +149,10 @@ def clear_excluded(job: JobState, symptom: str) -> list[Exclusion]:
 
 
 def _readmit(job: JobState, exclusion: Exclusion) -> None:
-    for record in job.roster.slots_on(exclusion.node):
-        if record.slot in exclusion.slots:
-            record.left_out -= {LeftOut.FAILS}
-    text = f"node {exclusion.node} is no longer suspect: the same failure has occurred on another node"
-    job.log(NodeClearedEvent(text, level="warning", node=exclusion.node))
+    slots = [record for record in job.roster.slots_on(exclusion.node) if record.slot in exclusion.slots]
+    job.nodes.clear(Reason.KEEPS_FAILING, slots)
+    job.nodes.clear(Reason.ON_TRIAL, slots)
+    job.acquit(exclusion.node, "the same failure has occurred on another node")
 
 
 # ---- excluding a suspect --------------------------------------------------------------------------------------
@@ -171,19 +161,20 @@ def _readmit(job: JobState, exclusion: Exclusion) -> None:
 def replaceable_slots(job: JobState, blame: RootCause) -> list[SlotRecord]:
     """Return the slots that the repeated failures come from, if hot spares can replace them."""
     record = job.round.assignments.get(blame.cause.rank)
-    if record is None or record.suspect or blame.cause.fault.of_job:
+    if record is None or record.is_excluded or blame.cause.fault.of_job:
         return []
     node = suspect_node(job)
     if _is_one_slot(job, blame) and _may_suspect_slot(job, blame.cause.fault):
         slots = job.excluded_with(record)
-        has_spares = job.has_spare_for(record)
     elif node is not None:
         slots = job.roster.slots_on(node)
-        spares = [spare for spare in job.reserves if spare.node != node and spare not in job.round.rank_of]
-        has_spares = sum(not spare.suspect for spare in spares) >= job.round.ranks_on[node]
     else:
         return []
-    return slots if has_spares and keeps_segments(job, slots) else []
+    return slots if spares.can_replace(job, slots, _reason_for(blame)) else []
+
+
+def _reason_for(blame: RootCause) -> Reason:
+    return Reason.ON_TRIAL if is_own_error(blame.cause.fault) else Reason.KEEPS_FAILING
 
 
 def replace_suspects(job: JobState, blame: RootCause) -> None:
@@ -195,7 +186,7 @@ def replace_suspects(job: JobState, blame: RootCause) -> None:
         why = f"{counted(budget.streak.count, 'identical failure')} in {blame.cause.fault.slot} without progress"
     if not has_one_node(job):
         note_exclusion(job, slots, blame.cause.fault)
-    job.leave_out(slots, why + _note_on_memory(blame))
+    job.exclude(slots, why + _note_on_memory(blame), _reason_for(blame))
     # The hot spare has not failed yet, so it gets its own retries.
     budget.streak.count = 0
     budget.node_streak = NodeStreak()
@@ -224,15 +215,10 @@ def is_work_of_rank_0(job: JobState, blame: RootCause) -> bool:
 def avoid_suspect(job: JobState, blame: RootCause) -> None:
     """Record the `node_to_avoid` of a job that is about to end, if there is one."""
     node = node_to_avoid(job, blame)
-    if node is not None:
-        note_exclusion(job, job.roster.slots_on(node), blame.cause.fault)
-        avoid_node(job, node, _describe_streak(job) + _note_on_memory(blame))
-
-
-def avoid_node(job: JobState, node: str, why: str) -> None:
-    """Record that the next attempt should run without `node`; see `cli/launch/bad_nodes.py`."""
-    job.retries.avoided_nodes.add(node)
-    job.log(BadNodeEvent(f"{why}: the next attempt should avoid {node}", level="warning", node=node))
+    if node is not None and _reason_for(blame) is Reason.KEEPS_FAILING:
+        slots = job.roster.slots_on(node)
+        note_exclusion(job, slots, blame.cause.fault)
+        job.doubt(Reason.KEEPS_FAILING, slots, _describe_streak(job) + _note_on_memory(blame))
 
 
 def _is_one_slot(job: JobState, blame: RootCause) -> bool:
@@ -250,15 +236,20 @@ def note_exclusion(job: JobState, slots: list[SlotRecord], cause: Fault) -> None
     exclusion = Exclusion(
         node=slots[0].node,
         # A slot that is already excluded stays so if the node is cleared.
-        slots=tuple(record.slot for record in slots if LeftOut.FAILS not in record.left_out),
-        ranks=tuple(job.round.rank_of[record] for record in slots if record in job.round.rank_of),
+        slots=tuple(record.slot for record in slots if not job.nodes.has(record, Reason.KEEPS_FAILING)),
+        ranks=ranks_of(job, slots),
         symptom=symptom_of(cause),
         failures=job.budget.node_streak.count,
-        # One more step, because a rank may or may not report the next step before the failure interrupts it.
-        reached=(job.completed, job.budget.reached + 1),
+        reached=job.progress,
     )
     job.retries.exclusions.append(exclusion)
     del job.retries.exclusions[:-EXCLUSIONS_KEPT]
+
+
+def ranks_of(job: JobState, slots: list[SlotRecord]) -> tuple[int, ...]:
+    """Return the ranks that `slots` have in the current round, or for which they were started before the first."""
+    world = job.round if job.round.assignments or job.preview is None else job.preview
+    return tuple(world.rank_of[record] for record in slots if record in world.rank_of)
 
 
 def _describe_streak(job: JobState) -> str:

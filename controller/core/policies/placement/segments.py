@@ -50,14 +50,6 @@ def warn_of_ignored_domains(job: JobState) -> None:
     job.log(AllocationEvent(f"{text}, so {risk}: {fix}", level="warning"))
 
 
-def keeps_segments(job: JobState, excluded: Sequence[SlotRecord]) -> bool:
-    """Whether all segments of the current round can be filled without the `excluded` slots."""
-    if job.settings.segment_size is None:
-        return True
-    usable = set(job.roster.remaining(job.settings.granularity))
-    return count_usable(usable.difference(excluded), job.settings.segment_size) >= job.round.size
-
-
 def avoid(job: JobState, slots: list[SlotRecord], size: int, avoided: set[SlotRecord]) -> list[SlotRecord]:
     """Return `slots` without the `avoided` ones, if the others suffice for `size` ranks."""
     others = [record for record in slots if record not in avoided]

@@ -12,6 +12,7 @@ from .....protocol.faults import FaultKind
 from .....protocol.log_events.faults import SlotEmptyEvent
 from .....protocol.names import NO_ROUND
 from ...state import wording
+from ...state.doubts import Reason
 from ...state.job_state import Death, ExitCause, JobState
 from ...state.phase import ENDING, JobPhase
 from ...state.script_errors import is_deterministic_error
@@ -70,10 +71,10 @@ def _exit_cause_of(job: JobState, death: Death) -> ExitCause | None:
     if fault.kind is FaultKind.EXIT and fault.code in POLICY_CODES:
         place = POLICY_CODES.index(ExitCode(fault.code))
         return ExitCause(place, record.slot, fault.code, wording.describe(fault, death.rank))
-    if record in job.roster.doubted:  # the program may start elsewhere
+    if job.nodes.has(record, Reason.DOUBTFUL_CHECK):  # the program may start elsewhere
         return None
     # Once a round exists, other processes have started successfully, so the program is not the cause.
-    is_started_again = job.failed_import is not None and fault.generation == record.renewed_by
+    is_started_again = bool(job.failed_imports.faults) and fault.generation == record.renewed_by
     is_first_start = fault.generation == 1 or is_started_again
     if job.round.assignments or not is_first_start or not is_deterministic_error(fault):
         return None
@@ -107,6 +108,7 @@ def _replace(job: JobState, death: Death) -> None:
         return  # a script that never calls a resilient function; see `forming.py`
     if record.failed_starts > START_FAILURES_LIMIT:
         why = f"{record.failed_starts} processes in a row died before they joined a round"
+        job.doubt(Reason.CANNOT_START, [record], why)
         if record.served and job.settings.granularity == "node":
             why += f"; so node {record.node} is excluded from the next round (granularity=node)"
         job.log(SlotEmptyEvent(f"{record.slot} stays empty: {why}", level="error", slot=record.slot))

@@ -1,136 +1,158 @@
-"""Tries once without the only node on which an import has failed, because that node may lack a mount or a library.
+"""Leaves the nodes on which an import fails at an attempt's start, because they may lack a mount or a library.
 
 Rules:
-1. A mistake in the script fails on every node, but one of them reports it first. So the job waits until a second node
-   fails in the same way, until the import is known to have succeeded elsewhere, or for OTHER_NODES_S.
-2. If hot spares can take the node's ranks, it is excluded. Otherwise a training that has worked asks for a requeue
-   without it. Any other job ends as for a mistake in the script.
-   An attempt that has trained keeps its usual retries, because its nodes have all imported the script before.
-3. If an import fails again before the training has made progress, also after a requeue, the script is the cause.
+1. A mistake in the script fails on every node, but some report it first. So the job waits until all nodes have failed,
+   until the import is known to have succeeded elsewhere, or until no further node has failed for OTHER_NODES_S.
+2. If hot spares can take the ranks of all those nodes, they are excluded. Otherwise a training that has worked asks
+   for a requeue without them. Any other job ends as for a mistake in the script.
+3. If the error follows a rank to another node, the script is the cause, and the excluded nodes are cleared. A mount
+   rarely fails on just one node, so a training whose ranks have all imported the script before needs a third node or
+   a requeue to show that.
+4. An attempt that has trained first retries in place, as after a race for the cache of a model's remote code.
 
 An import at the top of a script may fail before the first round, which ends the process (`hold_death`), or in a round
-that runs the whole script, which is a fault (`leave_node_after_round`).
+that runs the whole script, which is a fault (`leave_nodes_after_round`).
 """
+
+from collections.abc import Collection, Mapping
 
 from .....protocol.exit_codes import ExitCode
 from .....protocol.faults import Fault
 from ...saves.resume import reached
 from ...state import wording
 from ...state.blame import IMPORT_SYMPTOM, RootCause
+from ...state.budget import FIRST_STEPS_S
+from ...state.doubts import Reason
 from ...state.job_state import Death, JobState
 from ...state.phase import JobPhase, Timer
+from ...state.roster import SlotRecord
 from ...state.script_errors import is_import_error
-from ...state.suspect_nodes import FailedImport
-from ..nodes import suspect_nodes
-from ..placement.segments import count_usable
+from ..nodes import early_findings, suspect_nodes
+from ..placement import spares
 from . import preview
 
 OTHER_NODES_S = 30.0
-"""How much later than the first node the others may reach the same import, as with a cold file system cache."""
+"""How much later than the last node the others may reach the same import, as with a cold file system cache."""
+
+_Failures = Mapping[str, Fault]
+"""The first failed import of each node."""
 
 
-def _may_try_other_nodes(job: JobState) -> bool:
-    """Whether the job has several nodes, and has not left one for an import since its last progress."""
-    has_several_nodes = len({agent.node for agent in job.roster.agents.values()}) > 1
-    return has_several_nodes and not suspect_nodes.has_open_exclusion(job, IMPORT_SYMPTOM)
+def _slots_on(job: JobState, nodes: Collection[str]) -> list[SlotRecord]:
+    return [record for node in nodes for record in job.roster.slots_on(node)]
 
 
-def _has_spares_for(job: JobState, node: str, size: int) -> bool:
-    """Whether the job may restart, and keeps `size` ranks without `node`."""
-    settings = job.settings
-    if settings.num_in_job_restarts == 0 or job.budget.restarts_left(settings) <= 0:
+def _has_followed_ranks(job: JobState, nodes: Collection[str]) -> bool:
+    ranks = set(suspect_nodes.ranks_of(job, _slots_on(job, nodes)))
+    earlier = suspect_nodes.open_exclusions(job, IMPORT_SYMPTOM)
+    count = sum(not ranks.isdisjoint(each.ranks) for each in earlier if each.node not in nodes)
+    return count > 1 or (count == 1 and (job.is_retry or not reached.has_worked(job)))
+
+
+def _have_spares(job: JobState, nodes: Collection[str], size: int) -> bool:
+    """Whether the job may restart, and keeps `size` ranks without `nodes`."""
+    if job.settings.num_in_job_restarts == 0 or job.budget.restarts_left(job.settings) <= 0:
         return False
-    expected = job.roster.expected(job.completed, settings.granularity, respawn=settings.respawn)
-    others = [record for record in expected if record.node != node and not record.agent.evicted]
-    return count_usable(others, settings.segment_size) >= size
+    return spares.can_replace(job, _slots_on(job, nodes), Reason.KEEPS_FAILING, coming=True, size=size)
 
 
-def _exclude(job: JobState, node: str, fault: Fault) -> None:
-    slots = job.roster.slots_on(node)
-    suspect_nodes.note_exclusion(job, slots, fault)
-    job.leave_out(slots, f"an import has failed only on node {node} ({wording.last_error(fault)})")
-
-
-def _requeue(job: JobState, node: str, fault: Fault, code: int) -> bool:
-    suspect_nodes.note_exclusion(job, job.roster.slots_on(node), fault)
-    why = f"an import has failed only on node {node}"
-    suspect_nodes.avoid_node(job, node, why)
-    return job.end(code, f"{why}, and no hot spare can replace it: {wording.last_error(fault)}", retry=True)
+def _leave(job: JobState, failures: _Failures, *, has_spares: bool) -> None:
+    """Exclude the nodes, and ask for a requeue unless hot spares take their ranks."""
+    for node, fault in failures.items():
+        suspect_nodes.note_exclusion(job, job.roster.slots_on(node), fault)
+    fault = next(iter(failures.values()))
+    why = f"an import has failed only on {early_findings.name_nodes(list(failures))}"
+    if has_spares:
+        job.exclude(_slots_on(job, failures), f"{why} ({wording.last_error(fault)})")
+        return
+    job.doubt(Reason.KEEPS_FAILING, _slots_on(job, failures), why)
+    reason = f"{why}, and too few hot spares are left: {wording.last_error(fault)}"
+    job.end(fault.code or ExitCode.FAILED, reason, retry=True)
 
 
 # ---- before the first round -----------------------------------------------------------------------------------
 
 
+def _have_all_joined(job: JobState) -> bool:
+    return len(job.roster.agents) >= job.expected
+
+
 def hold_death(job: JobState, death: Death) -> bool:
     """Return whether a process's failed start must not end the job yet, because `decide` examines it."""
     node = death.record.node
+    failed = job.failed_imports
     if job.phase is not JobPhase.FORMING or not is_import_error(death.fault):
         return False
-    known = job.failed_import
-    if known is not None and known.node == node:
+    if node in failed.faults:
         return True
-    if known is not None or not _may_try_other_nodes(job):
+    are_all_failing = all(agent.node == node or agent.node in failed.faults for agent in job.roster.agents.values())
+    if (are_all_failing and _have_all_joined(job)) or _has_followed_ranks(job, [node]):
         suspect_nodes.clear_excluded(job, IMPORT_SYMPTOM)
         return False
-    job.failed_import = FailedImport(node, death.fault)
+    failed.faults[node] = death.fault
+    failed.undecided.append(node)
+    job.disarm(Timer.OTHER_RANKS)
     return True
 
 
 def is_given_up(job: JobState, node: str) -> bool:
     """Whether the node's processes are not started again, because they would fail in the same way."""
-    return job.failed_import is not None and job.failed_import.node == node
+    return node in job.failed_imports.faults
 
 
 def decide(job: JobState) -> bool:
-    """Go on without the node of a failed import, or end the job. Return whether the job has changed."""
-    failed = job.failed_import
-    if failed is None or failed.is_decided or job.awaits_reconnection:
+    """Go on without the nodes of a failed import, or end the job. Return whether the job has changed."""
+    failed = job.failed_imports
+    if job.awaits_reconnection:
         return False
     has_succeeded_elsewhere = job.roster.census.ready > 0
     if not has_succeeded_elsewhere and job.now < job.timers.get(Timer.OTHER_RANKS, job.now):
         return False  # this runs after each report, so the scans below wait for news
     size = job.full_size if job.preview is None else job.preview.size
-    has_spares = _has_spares_for(job, failed.node, size)
+    has_spares = size > 0 and _have_spares(job, failed.undecided, size)
     knows_checkpoints = job.roster.durable_scanned or not job.keeps_saves
     may_have_worked = not knows_checkpoints or reached.has_worked(job)
-    must_wait = not has_succeeded_elsewhere and (has_spares or may_have_worked)
+    must_wait = not has_succeeded_elsewhere and (has_spares or may_have_worked or not _have_all_joined(job))
     if must_wait and not job.has_waited(Timer.OTHER_RANKS, OTHER_NODES_S):
         return False
     job.disarm(Timer.OTHER_RANKS)
-    failed.is_decided = True
-    code = failed.fault.code or ExitCode.FAILED
-    if has_spares:
-        _exclude(job, failed.node, failed.fault)
-        if not has_succeeded_elsewhere:
+    failures = {node: failed.faults[node] for node in failed.undecided}
+    failed.undecided = []
+    if has_spares or reached.has_worked(job):
+        _leave(job, failures, has_spares=has_spares)
+        if has_spares and not has_succeeded_elsewhere:
             preview.announce_again(job)
         return True
-    if reached.has_worked(job):
-        return _requeue(job, failed.node, failed.fault, code)
-    advice = next((agent.import_advice for agent in job.roster.on_node(failed.node)), "")
-    return job.end(code, wording.hopeless(failed.fault, import_advice=advice))
+    node, fault = next(iter(failures.items()))
+    advice = next((agent.import_advice for agent in job.roster.on_node(node)), "")
+    return job.end(fault.code or ExitCode.FAILED, wording.hopeless(fault, import_advice=advice))
 
 
 # ---- in a round -----------------------------------------------------------------------------------------------
 
 
-def _only_failing_node(job: JobState, cause: Fault) -> str | None:
-    """Return the node of a failed import in a round before the attempt's first step, if no other node has had one."""
+def _failures_in_round(job: JobState) -> _Failures:
+    """Return the failed imports of a round before the attempt's first step, unless all of its nodes have had one."""
     round = job.round
-    if not is_import_error(cause) or job.budget.reached > 0 or len(round.ranks_on) == 1:
-        return None
-    reports = round.faults.reports.values()
-    nodes = {round.assignments[report.rank].node for report in reports if is_import_error(report.fault)}
-    return nodes.pop() if len(nodes) == 1 else None
+    times = round.times
+    ran_s = 0.0
+    if times.fault is not None and times.runs_since is not None:
+        ran_s = times.fault - times.runs_since
+    if job.budget.reached > 0 or ran_s >= FIRST_STEPS_S:  # a script that runs unmodified may report no steps
+        return {}
+    failures: dict[str, Fault] = {}
+    for report in round.faults.reports.values():
+        if is_import_error(report.fault):
+            failures.setdefault(round.assignments[report.rank].node, report.fault)
+    return {} if len(failures) == len(round.ranks_on) else failures
 
 
-def _can_leave(job: JobState, node: str) -> bool:
-    """Whether the job goes on without the node of a round, with hot spares or after a requeue."""
-    if not _may_try_other_nodes(job):
+def _can_leave(job: JobState, nodes: Collection[str]) -> bool:
+    """Whether the job goes on without these nodes of a round, with hot spares or after a requeue."""
+    if not nodes or _has_followed_ranks(job, nodes):
         return False
-    if _has_spares_for(job, node, job.round.size):
-        return True
     # A job that has run for a while gets retries anyway, and a requeue after them.
-    return reached.has_worked(job) and not job.budget.sound
+    return (reached.has_worked(job) and not job.budget.sound) or _have_spares(job, nodes, job.round.size)
 
 
 def awaits_other_nodes(job: JobState) -> bool:
@@ -138,24 +160,28 @@ def awaits_other_nodes(job: JobState) -> bool:
     reports = job.round.faults.reports
     if job.phase is not JobPhase.RUNNING or job.stop.holds or len(reports) >= job.round.size:
         return False
-    node = _only_failing_node(job, next(iter(reports.values())).fault)
-    if node is None:
+    if not is_import_error(next(iter(reports.values())).fault):
         return False
-    # This runs after each report, so the slots are scanned only before the wait begins.
-    if Timer.OTHER_RANKS not in job.timers and not _can_leave(job, node):
-        return False
-    return not job.has_waited(Timer.OTHER_RANKS, OTHER_NODES_S)
+    failed = job.failed_imports
+    latest = next(reversed(reports.values()))
+    node = job.round.assignments[latest.rank].node
+    # This runs after each report, so the reports and the slots are scanned only for a further node.
+    if Timer.OTHER_RANKS not in job.timers or (is_import_error(latest.fault) and node not in failed.awaiting):
+        failed.awaiting = set(_failures_in_round(job))
+        if not _can_leave(job, sorted(failed.awaiting)):
+            return False
+        job.arm(Timer.OTHER_RANKS, OTHER_NODES_S)
+    return not job.is_due(Timer.OTHER_RANKS)
 
 
-def leave_node_after_round(job: JobState, blame: RootCause) -> bool:
-    """Exclude the node of a failed import, or ask for a requeue. Return False if the usual rules apply instead."""
-    cause = blame.cause.fault
-    node = _only_failing_node(job, cause)
-    if node is None or not _can_leave(job, node):
-        if is_import_error(cause) and not job.budget.sound:
+def leave_nodes_after_round(job: JobState, blame: RootCause) -> bool:
+    """Exclude the nodes of a failed import, or ask for a requeue. Return False if the usual rules apply instead."""
+    if not is_import_error(blame.cause.fault) or job.budget.too_many_faults(job.settings):
+        return False
+    failures = _failures_in_round(job)
+    if not _can_leave(job, failures):
+        if not job.budget.sound and (not failures or _has_followed_ranks(job, failures)):
             suspect_nodes.clear_excluded(job, IMPORT_SYMPTOM)
         return False
-    if _has_spares_for(job, node, job.round.size):
-        _exclude(job, node, cause)
-        return True
-    return _requeue(job, node, cause, ExitCode.FAILED)
+    _leave(job, failures, has_spares=_have_spares(job, failures, job.round.size))
+    return True

@@ -17,10 +17,8 @@ from ...state import wording
 from ...state.job_state import JobState
 from ...state.phase import Timer
 from ...state.roster import SlotRecord, SlotStatus
-from ..nodes import move_outcome
 from ..placement import resizing
 from ..placement.placement import CannotPlace
-from ..placement.segments import count_usable
 from . import next_round, process_replacement
 
 _WITHOUT_NEXT_PROCESS = (SlotStatus.LOST, SlotStatus.CONDEMNED, SlotStatus.DEAD)
@@ -70,8 +68,6 @@ def _assign_expected(job: JobState) -> dict[int, SlotRecord]:
     settings = job.settings
     resizing.forget_earlier_function(job)
     slots = job.roster.expected(job.completed, settings.granularity, respawn=settings.respawn)
-    if move_outcome.keep_world_size(job, count_usable(slots, settings.segment_size)):
-        slots = job.roster.expected(job.completed, settings.granularity, respawn=settings.respawn)
     return next_round.assign(job, slots)
 
 
@@ -91,7 +87,7 @@ def _has_other_rank(job: JobState, record: SlotRecord, rank: int) -> bool:
 
 def is_starting_for_plan(record: SlotRecord) -> bool:
     """Whether the slot's process is in its set-up, with a rank that has been chosen for it."""
-    return record.standing is SlotStatus.STARTING and record.start_rank is not None and not record.suspect
+    return record.standing is SlotStatus.STARTING and record.start_rank is not None and not record.is_excluded
 
 
 def restart_misfits(job: JobState, assignments: Mapping[int, SlotRecord]) -> bool:

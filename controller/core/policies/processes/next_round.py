@@ -3,7 +3,8 @@
 from ...agents import sizing
 from ...state.job_state import JobState
 from ...state.roster import COMING, LEAVING, SlotRecord
-from ..nodes import early_findings, move_outcome
+from ..nodes import bad_ports, move_outcome
+from ..placement import spares
 from ..placement.placement import world_size
 from ..placement.segments import avoid, count_usable, place_in_segments
 
@@ -20,7 +21,8 @@ def assign(job: JobState, slots: list[SlotRecord]) -> dict[int, SlotRecord]:
     settings = job.settings
     usable = count_usable(slots, settings.segment_size)
     size = world_size(usable, target_size(job), sizing.smallest(job), *job.script.size_rules(settings))
-    slots = early_findings.prefer_healthy(job, slots, size)
+    bad_ports.compare_nodes(job)
+    slots = spares.prefer_healthy(job, slots, size)
     if len(slots) > size and job.budget.recovery.restarts_processes(settings):
         slots = avoid(job, slots, size, {record for record in slots if _is_failing_to_start(record)})
         # A slot for which other processes have been started with their ranks stays in that plan.

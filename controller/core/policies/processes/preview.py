@@ -32,7 +32,8 @@ from ...state.phase import Timer
 from ...state.roster import ALIVE, SlotRecord, SlotStatus
 from ...state.round import RoundState
 from ...state.round_records import Times
-from ..nodes.early_findings import prefer_healthy
+from ..nodes import bad_ports
+from ..placement import spares
 from ..placement.placement import CannotPlace, place, world_size
 from ..placement.segments import avoid, count_usable, place_in_segments
 from . import fixed_ranks, process_replacement
@@ -96,7 +97,7 @@ def _awaits_first_check(record: SlotRecord, settings: Settings) -> bool:
 def _announce(job: JobState) -> bool:
     settings = job.settings
     slots = [record for record in job.roster.slots() if not record.agent.lost]
-    slots = avoid(job, slots, 1, {record for record in slots if record.suspect})
+    slots = avoid(job, slots, 1, {record for record in slots if record.is_excluded})
     usable = count_usable(slots, settings.segment_size)
     sizing.discount_partial_segments(job)
     try:
@@ -104,7 +105,8 @@ def _announce(job: JobState) -> bool:
     except CannotPlace:  # planning ends the job for that, unless more agents come
         assignments = place(slots, {}, len(slots))
     else:
-        slots = prefer_healthy(job, slots, size)
+        bad_ports.compare_nodes(job)
+        slots = spares.prefer_healthy(job, slots, size)
         assignments = place_in_segments(slots, {}, size, settings.segment_size)
     generations = {rank: record.wanted for rank, record in assignments.items()}
     job.preview = RoundState(NO_ROUND, assignments, generations, Times(job.now), master_port=assignments[0].agent.port)
@@ -118,10 +120,10 @@ def _announce(job: JobState) -> bool:
 
 def announce_again(job: JobState) -> None:
     """Start all processes again if a rank's slot is excluded, because they may wait for it in their own rendezvous."""
-    if job.preview is None or not any(record.suspect for record in job.preview.rank_of):
+    if job.preview is None or not any(record.is_excluded for record in job.preview.rank_of):
         return
     for record in job.roster.slots():
-        if record.standing in ALIVE and not record.suspect:
+        if record.standing in ALIVE and not record.is_excluded:
             process_replacement.replace_process(job, record)
     _announce(job)
     fixed_ranks.begin_plan(job, job.preview.assignments, {})

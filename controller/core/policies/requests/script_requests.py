@@ -359,10 +359,8 @@ def on_restriction(job: JobState, event: RestartRestricted) -> None:
         job.script.forbids_restart = job.script.forbids_restart or why
         job.log(PlannedEvent(f"the job will end instead of restarting, as {why}", level="warning"))
         return
-    for sibling in job.roster.on_node(agent.node):
-        for record in sibling.slots.values():
-            job.roster.dismiss(record, why)
-        job.touch(sibling)
+    for record in job.roster.slots_on(agent.node):
+        job.drain(record, why)
     job.log(PlannedEvent(f"the next round will leave out node {agent.node}, as {why}", level="warning"))
 
 

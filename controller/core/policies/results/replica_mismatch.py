@@ -2,7 +2,7 @@
 
 1. A rank that differs from the majority of its replicas has a faulty device or memory. The first time, the diagnosis is
    *transient*. The second time for the same device, it is *persistent*, and the slot is excluded if there is a hot
-   spare, with its node if `spares.py` allows. Without a majority, the diagnosis is *inconclusive*.
+   spare, with its node if `exclusions.py` allows. Without a majority, the diagnosis is *inconclusive*.
 2. The round ends, and the job rolls back to a trusted checkpoint (`saves/trust/certification.py`).
 3. If replicas differ at the same step again, on another device or with no hot spare to try, the program causes the
    difference. Replicas are then no longer compared, and the round continues. The rank and the world size do not matter
@@ -15,13 +15,14 @@ from ...agents import results
 from ...saves.trust import certification
 from ...state import wording
 from ...state.diagnoses import Case, CaseKey, Diagnosis
+from ...state.doubts import Reason
 from ...state.events import ReplicasCompared
 from ...state.job_state import JobState
 from ...state.phase import IN_THE_FUNCTION
 from ...state.replicas import ReplicaMismatch
 from ...state.roster import SlotRecord
 from ...state.round import RoundState
-from . import spares
+from . import exclusions
 
 CHECK = "parameters"
 """The `CaseKey.check` of replica mismatches."""
@@ -67,14 +68,17 @@ def _handle_mismatch(job: JobState, round: RoundState, step: int, dispute: Repli
     # One case per step, so that a repetition is recognised on another rank or in another world size.
     key = CaseKey(job.completed, step, CHECK, rank=0, world_size=0)
     device = dispute.device or record.slot
-    has_reserve = spares.can_replace(job, [record], job.reserves)
-    diagnosis = _diagnose(job, job.diagnoses.cases.get(key), device, dispute, has_reserve=has_reserve)
+    has_spare = exclusions.can_replace(job, [record])
+    diagnosis = _diagnose(job, job.diagnoses.cases.get(key), device, dispute, has_spare=has_spare)
     job.diagnoses.cases[key] = Case(diagnosis, record.slot, device, "", "")
-    if diagnosis is Diagnosis.PERSISTENT and has_reserve:
-        spares.leave_out(job, [record])
+    if diagnosis in BLAMED and job.chaos.last is None:
+        job.doubt(Reason.WRONG_PARAMETERS, [record], f"{device}, at step {step}")
+    if diagnosis is Diagnosis.PERSISTENT and has_spare:
+        exclusions.exclude(job, [record], f"the parameters on {device} have twice differed from their replicas")
     _log(job, step, dispute, record, device, diagnosis)
     if diagnosis is Diagnosis.CORRECT:
         job.replicas_drift = True
+        job.nodes.clear(Reason.WRONG_PARAMETERS)
         results.readmit_cleared(job)
         return
     round.validation.dispute = dispute
@@ -90,10 +94,10 @@ def _handle_mismatch(job: JobState, round: RoundState, step: int, dispute: Repli
 
 
 def _diagnose(
-    job: JobState, before: Case | None, device: str, dispute: ReplicaMismatch, *, has_reserve: bool
+    job: JobState, before: Case | None, device: str, dispute: ReplicaMismatch, *, has_spare: bool
 ) -> Diagnosis:
     """Diagnose a mismatch of data-parallel replicas. `before` is the earlier case at the same step, if any."""
-    if before is not None and not (before.device == device and before.diagnosis in BLAMED and has_reserve):
+    if before is not None and not (before.device == device and before.diagnosis in BLAMED and has_spare):
         return Diagnosis.CORRECT
     if not dispute.peers:
         return Diagnosis.INCONCLUSIVE
@@ -109,7 +113,7 @@ def _log(
     who = f"rank {rank} ({record.slot}) has" if one else f"{wording.ranks(dispute.ranks)} have"
     what = f"parameters that differ from {wording.ranks(dispute.peers)}" if dispute.peers else "different parameters"
     where = f"at step {step}{f', first in {dispute.parameter}' if dispute.parameter else ''}"
-    becomes = "which is now excluded" if record.suspect else "for which there is no hot spare"
+    becomes = "which is now excluded" if record.is_excluded else "for which there is no hot spare"
     why = {
         Diagnosis.TRANSIENT: f"because of {device} or its memory",
         Diagnosis.PERSISTENT: f"again because of {device}, {becomes}",

@@ -30,7 +30,7 @@ from ...state.job_state import JobState
 from ...state.roster import SlotRecord
 from ...state.round import RoundState
 from ...state.saves import CheckpointRecord
-from . import skips, spares
+from . import exclusions, skips
 from .suspects import has_origin, note_uncleared, suspected_cases
 
 TRIES = 2
@@ -153,10 +153,9 @@ def _replace_with_spares(job: JobState, suspects: list[SlotRecord], step: int, *
 
     coming: also count hot spares that are still starting.
     """
-    reserves = job.expected_reserves if coming else job.reserves
-    if not spares.can_replace(job, suspects, reserves):
+    if not exclusions.can_replace(job, suspects, coming=coming):
         return False
-    leavers = spares.leave_out(job, suspects)
+    leavers = exclusions.exclude(job, suspects, f"step {step} has failed a check")
     slots = wording.listing(record.slot for record in leavers)
     job.log(SuspectEvent(f"rerunning step {step} on another device: a hot spare replaces {slots}"))
     return True

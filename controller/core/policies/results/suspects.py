@@ -15,7 +15,7 @@ from ...state.diagnoses import CaseKey
 from ...state.job_state import JobState
 from ...state.roster import SlotRecord
 from ...state.round import RoundState
-from .spares import has_groups
+from .exclusions import has_groups
 
 
 def suspected_check(by_check: Mapping[str, Collection[SlotRecord]], origin: str | None) -> str:

@@ -19,8 +19,10 @@ from .....protocol.log_events.job import SettingsEvent
 from ...agents import first_step
 from ...state import failed_step
 from ...state.blame import HANGS, RootCause
+from ...state.doubts import Reason
 from ...state.job_state import JobState
 from ...state.retries import Deadlock
+from ..placement import spares
 from ..processes.process_replacement import may_replace_processes
 from ..results import skips
 
@@ -73,7 +75,8 @@ def _may_try_spare(job: JobState, blame: RootCause, earlier: Deadlock) -> bool:
     is_megatron = job.script.skip_options is not None
     if is_megatron or blame.cause.fault.slot != earlier.slot:
         return False
-    return job.has_spare_for(job.round.assignments[blame.cause.rank])
+    slots = job.excluded_with(job.round.assignments[blame.cause.rank])
+    return spares.can_replace(job, slots, Reason.KEEPS_FAILING)
 
 
 # ---- device-side asserts --------------------------------------------------------------------------------------

@@ -1,4 +1,4 @@
-"""Decides what to try when failures repeat without progress.
+"""Decides what to try when failures repeat without progress. This is the last row of `phases/responses.py`.
 
 The first two retries only restart. From the third failure on, the evidence selects the remedies. They are tried in the
 order of their row, and the job ends (`giving_up.py`) when none is left.
@@ -69,8 +69,6 @@ class _Repetition(NamedTuple):
 def escalate(job: JobState, blame: RootCause) -> bool:
     """Choose the remedy for the round that has just failed, or end the job. Return whether the job ends."""
     cause = blame.cause.fault
-    if not job.budget.streak.is_continued_by(cause):  # the first loss of an agent is not part of the earlier failures
-        return giving_up.end_if_out_of_restarts(job, blame)
     quarantine.note_error(job, cause)
     suspect_nodes.note_failure(job, blame)
     component = infrastructure.failed_component(job, blame)

@@ -18,8 +18,7 @@ def end_for_infrastructure(job: JobState, blame: RootCause) -> bool:
     """End the job after failures that point away from the program. Another allocation or a later start may work."""
     streak = job.budget.infrastructure
     cause = blame.cause.fault
-    has_bad_ports = _avoid_bad_ports(job)
-    if not has_bad_ports and not infrastructure.may_be_outage_of_files(job, blame):
+    if not bad_ports.failed_nodes(job) and not infrastructure.may_be_outage_of_files(job, blame):
         sit_outs.avoid_suspects(job)
     failures = f"{counted(streak.count, 'failure')} in a row within {lasting(infrastructure.lasted_s(job))}"
     reason = f"{failures} point to {streak.component.value}{_describe_progress(job)}"
@@ -65,8 +64,10 @@ def _describe_progress(job: JobState) -> str:
 
 def _end(job: JobState, blame: RootCause, reason: str, timeout: ExpiredTimeout | None, *, retry: bool) -> bool:
     """End a job whose program may be the cause. timeout, retry: as in `JobState.end`."""
-    if not _is_script_error(job, blame) and _avoid_bad_ports(job):
+    if not _is_script_error(job, blame) and bad_ports.failed_nodes(job):
         retry = True
+    elif _is_killed_on_several_nodes(job, blame):
+        retry = _take_retry_for_memory(job)
     elif retry:
         suspect_nodes.avoid_suspect(job, blame)
     is_error = blame.cause.fault.kind in (FaultKind.EXCEPTION, FaultKind.EXIT)
@@ -80,12 +81,18 @@ def _end(job: JobState, blame: RootCause, reason: str, timeout: ExpiredTimeout |
     return job.end(ExitCode.NO_PROGRESS, reason, retry=retry, timeout=timeout)
 
 
-def _avoid_bad_ports(job: JobState) -> bool:
-    """Let the next attempt avoid the nodes whose ports have failed. Return whether there are any."""
-    nodes = bad_ports.failed_nodes(job)[: sit_outs.AVOIDED_LIMIT]
-    for node in nodes:
-        suspect_nodes.avoid_node(job, node, f"a network port of node {node} has failed")
-    return bool(nodes)
+def _is_killed_on_several_nodes(job: JobState, blame: RootCause) -> bool:
+    """Whether a training that has worked ends for OOM kills. Those of a single node count as the infrastructure's."""
+    is_killed = script_errors.is_oom_kill(blame.cause.fault)
+    return is_killed and reached.has_worked(job) and not suspect_nodes.has_one_node(job)
+
+
+def _take_retry_for_memory(job: JobState) -> bool:
+    """Grant one requeue. The program may need too much memory, but two nodes may also have leftovers of other jobs."""
+    if job.is_retry and job.retries.has_retried_memory:
+        return False
+    job.retries.has_retried_memory = True
+    return True
 
 
 def _may_be_one_node(job: JobState, blame: RootCause) -> bool:

@@ -11,8 +11,8 @@ table of the remedies. The evidence is partly an error's wording, so a mistake h
 | FILE_SERVER | A file operation has failed with an error such as EIO or ESTALE, or a page fault with SIGBUS |
 | HOST_MEMORY | The kernel has killed a process for lack of memory, and always on the same one of several nodes |
 
-An outage is waited for with restarts, because only a round shows whether it is over. The remaining restarts are spread
-so that the last one begins OUTAGE_WINDOW_S after the first failure.
+An outage is waited for with restarts, because only a round shows whether it is over. Most outages are brief, so no
+pause is longer than the failures have lasted. Only the last restart waits for the end of OUTAGE_WINDOW_S.
 """
 
 from .....protocol.faults import LINK_FLAP, Fault
@@ -23,12 +23,16 @@ from ...saves.resume import reached
 from ...saves.trust import quarantine
 from ...state import script_errors
 from ...state.blame import RootCause, Strength
+from ...state.budget import SAME_FAILURE_LIMIT
 from ...state.infrastructure import Component
 from ...state.job_state import JobState
 from ..nodes import bad_ports, sit_outs, suspect_nodes
 
 OUTAGE_WINDOW_S = 900.0
 """How long a possible outage is waited for. A switch reboots in minutes, and a file server fails over in that time."""
+
+BRIEF_S = 30.0
+"""Failures that have lasted less than this may be a file server's hiccup, and not yet an outage."""
 
 SPREAD_LIMIT = 10
 """The most restarts that are planned for the rest of that time, if `num_in_job_restarts` allows more."""
@@ -144,6 +148,12 @@ def delay_restart(job: JobState) -> None:
     while restarts > 1 and (restarts - 1) * streak.cycle_s > left_s:
         restarts -= 1
     delay_s = (left_s - (restarts - 1) * streak.cycle_s) / restarts
+    is_first_pause = streak.count <= SAME_FAILURE_LIMIT
+    if restarts > 1:
+        delay_s = min(delay_s, max(lasted_s(job), BRIEF_S / (restarts - 1)))
+    elif is_first_pause and lasted_s(job) < BRIEF_S and job.may_requeue and not job.is_retry:
+        # With `--max-restarts 3`, the first pause is the last. If the outage lasts, the next attempt waits for it.
+        delay_s = left_s = BRIEF_S
     streak.restarts_at_s = job.age_s + delay_s
     evidence = f"{counted(streak.count, 'failure')} in a row point to {streak.component.value}, which may be an outage"
     plan = f"restarting in {lasting(delay_s)}, and trying for up to {lasting(left_s)}"

@@ -220,7 +220,7 @@ def _count_remaining_slots(job: JobState, *, without: Collection[str]) -> int:
         broken_nodes |= job.roster.broken_nodes()
     count = 0
     for record in job.roster.slots():
-        if record.suspect or record.node in broken_nodes:
+        if record.is_excluded or record.node in broken_nodes:
             continue
         if record.standing in ALIVE or (settings.respawn and record.standing is not SlotStatus.LOST):
             count += 1

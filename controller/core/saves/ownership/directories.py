@@ -68,7 +68,7 @@ def _in_use(job: JobState, agent: AgentRecord, directory: UnusableDirectory) -> 
     setting = SETTING_OF_TIER[directory.tier]
     text = f"{directory.why} ({setting} on node {agent.node})"
     if directory.tier is Tier.LOCAL and job.round.assignments and agent.node not in job.round.ranks_on:
-        job.leave_out(agent.slots.values(), text)
+        job.exclude(agent.slots.values(), text)
         return
     rule = "two jobs in one checkpoint directory would delete and resume from each other's checkpoints"
     text = f"{text}; {rule}: give this job its own directory with {setting}, or stop the other job first"

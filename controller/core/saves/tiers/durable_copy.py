@@ -24,7 +24,7 @@ def assign(job: JobState, record: CheckpointRecord, rank: int, failure: str) -> 
     # Only the rank's own agent knows when its writer process has ended.
     slot = job.round.assignments.get(rank)
     own = slot.agent if slot is not None and job.is_of_round(record.save) else None
-    agent = min(agents, key=lambda agent: (job.unwritable.is_doubted(agent.node), agent is not own))
+    agent = min(agents, key=lambda agent: (job.nodes.cannot_store(agent.node), agent is not own))
     order = CopyShard(record.save, rank, record.world_size, copy.follows_writers, record.is_untracked)
     copy.orders.setdefault(agent.name, {})[rank] = order
     job.touch(agent)

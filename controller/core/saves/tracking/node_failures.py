@@ -1,7 +1,7 @@
-"""Counts the saves that fail in a row on each node, and clears suspects; see `phases/unwritable_nodes.py`."""
+"""Counts the saves that fail in a row on each node, and clears suspects; see `policies/moves/unwritable_nodes.py`."""
 
 from .....protocol.checkpoints import SaveId, Tier
-from .....protocol.log_events.blame import NodeClearedEvent
+from ...state.doubts import Reason
 from ...state.job_state import JobState
 from ...state.phase import JobPhase
 from ...state.unwritable_nodes import FailedSaves
@@ -31,7 +31,7 @@ def note_failed(job: JobState, save: SaveId, rank: int, directory: str, *, is_fu
         return
 
     if job.phase is JobPhase.RELEASED:
-        state.failed_at_end.add(node)
+        job.doubt(Reason.FAILED_LAST_SAVE, [node], directory)
     before = state.failures.get(node)
     if before is None and len(state.failures) < NODES_LIMIT:
         state.failures[node] = FailedSaves(1, save, job.age_s)
@@ -55,28 +55,28 @@ def note_committed(job: JobState, save: SaveId) -> None:
         return
     if any(job.is_of_round(each.latest) and each.latest.step > save.step for each in state.failures.values()):
         return
-    for node in [node for node in state.suspects if node in job.round.ranks_on]:
+    for node in [node for node in job.nodes.nodes_with(Reason.UNWRITABLE) if node in job.round.ranks_on]:
         clear(job, node, f"step {save.step} is committed")
     state.uncommitted_in = None
     state.failures.clear()
     state.moved.clear()
-    state.failed_at_end.clear()
-    state.unfit_spares.clear()  # no further test would clear them
+    job.nodes.clear(Reason.FAILED_LAST_SAVE)
+    job.nodes.clear(Reason.FAILED_WRITE_TEST)  # no further test would clear them
     state.move_count = 0
     state.has_followed = False
 
 
 def clear(job: JobState, node: str, why: str) -> None:
     """End the suspicion of `node`, if there is any."""
-    state = job.unwritable
-    if state.suspects.pop(node, None) is not None:
-        state.explained = None
-        job.log(NodeClearedEvent(f"node {node} is no longer suspect: {why}", level="warning", node=node))
+    if job.nodes.has(node, Reason.UNWRITABLE):
+        job.nodes.clear(Reason.UNWRITABLE, [node])
+        job.unwritable.explained = None
+        job.acquit(node, why)
 
 
 def unwritable_ranks(job: JobState) -> set[int]:
     """Return the ranks of the current round that are on a suspect node."""
-    slots = (record for node in job.unwritable.suspects for record in job.roster.slots_on(node))
+    slots = (record for node in job.nodes.nodes_with(Reason.UNWRITABLE) for record in job.roster.slots_on(node))
     return {job.round.rank_of[record] for record in slots if record in job.round.rank_of}
 
 

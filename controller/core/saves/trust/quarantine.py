@@ -29,7 +29,9 @@ import signal
 from .....protocol.checkpoints import SaveId, Tier
 from .....protocol.faults import LINK_FLAP, ErrorOrigin, Fault, FaultKind
 from .....protocol.log_events.checkpoints import QuarantinedEvent, QuarantineLiftedEvent
+from ...policies.placement import spares
 from ...state import wording
+from ...state.doubts import Reason
 from ...state.job_state import JobState
 from ...state.resume_plan import ResumePlan
 from ...state.round import RoundState
@@ -134,7 +136,7 @@ def note_progress(job: JobState) -> None:
 
 
 def _unconfirmed(job: JobState) -> list[Suspicion]:
-    return job.saves.suspicions.unconfirmed(job.completed, job.budget.reached)
+    return [suspicion for suspicion in job.saves.suspicions.known if not job.has_advanced(suspicion.reached)]
 
 
 def _plan_of(job: JobState) -> ResumePlan:
@@ -189,9 +191,8 @@ def skip_unreadable(job: JobState, cause: Fault) -> None:
 
 def _note_suspicion(job: JobState, cause: Fault, *, is_unreadable: bool) -> None:
     save = _plan_of(job).resume.save
-    # One more step, because a rank may or may not report the next step before the failure interrupts it.
-    reached = job.completed, max(job.budget.reached, save.step) + 1
-    job.saves.suspicions.known.append(Suspicion(save, cause.signature, job.budget.streak.step, is_unreadable, reached))
+    suspicion = Suspicion(save, cause.signature, job.budget.streak.step, is_unreadable, job.progress)
+    job.saves.suspicions.known.append(suspicion)
 
 
 def _exclude_failed_readers(job: JobState, round: RoundState, plan: ResumePlan) -> bool:
@@ -213,7 +214,8 @@ def _exclude_failed_readers(job: JobState, round: RoundState, plan: ResumePlan) 
     # A single unreadable checkpoint may itself be the cause, so try another one first if there is one.
     if save not in only_these_nodes or (len(only_these_nodes) < 2 and fallbacks(job, save)):
         return False
-    if suspicions.exclusion_count == MAX_EXCLUSIONS or not _can_do_without(job, round, nodes):
+    slots = [record for record in job.roster.slots() if record.node in nodes]
+    if suspicions.exclusion_count == MAX_EXCLUSIONS or not spares.can_replace(job, slots, Reason.KEEPS_FAILING):
         return False
     for unread_save in only_these_nodes:
         if unread_save in records:
@@ -224,16 +226,8 @@ def _exclude_failed_readers(job: JobState, round: RoundState, plan: ResumePlan) 
     suspicions.unread = {unread_save: rest for unread_save, readers in unread.items() if (rest := readers - nodes)}
     which = " and ".join(str(unread_save) for unread_save in only_these_nodes)
     why = f"{wording.listing(sorted(nodes))} cannot read {which}, and no other node has reported a problem"
-    job.leave_out((record for record in job.roster.slots() if record.node in nodes), why)
+    job.exclude(slots, why)
     return True
-
-
-def _can_do_without(job: JobState, round: RoundState, nodes: set[str]) -> bool:
-    """Whether a hot spare exists outside `nodes`, and enough ranks remain, at least as many as are lost."""
-    reserves = sum(reserve.node not in nodes for reserve in job.reserves)
-    lost = sum(round.ranks_on[node] for node in nodes)
-    least = max(lost, job.least_size, job.settings.world_size_multiple_of)
-    return reserves > 0 and round.size - lost + reserves >= least
 
 
 def quarantine_checkpoint(job: JobState, plan: ResumePlan, tiers: tuple[Tier, ...], why: str, cause: Fault) -> None:

@@ -103,7 +103,7 @@ def test_a_cleared_slot_on_a_drained_node_stays_excluded() -> None:
     core.do(OperatorAsked(OperatorRequest("1", Action.DRAIN, "ada", "host1")))
     check(core, "n2/0", NAN)
     assert diagnoses(core) == ["correct"]
-    assert [record.slot for record in core.state.roster.slots() if record.suspect] == ["n1/0"]
+    assert [record.slot for record in core.state.roster.slots() if record.is_excluded] == ["n1/0"]
 
 
 def test_a_result_that_all_devices_compute_ends_the_job_and_clears_the_first_device() -> None:
@@ -112,7 +112,7 @@ def test_a_result_that_all_devices_compute_ends_the_job_and_clears_the_first_dev
     reject(core, "n2/0")
     assert diagnoses(core) == ["correct"]
     assert core.ending[0] == 17
-    assert not any(record.suspect for record in core.state.roster.slots())
+    assert not any(record.is_excluded for record in core.state.roster.slots())
 
 
 def test_training_continues_with_a_reproducible_result_if_the_trainer_allows_it() -> None:
@@ -199,7 +199,7 @@ def test_nondeterministic_training_excludes_no_device() -> None:
     reject(core, "n1/0", differs)
     check(core, "n2/0", msgspec.structs.replace(differs, value="5", again="6", harmless=True))
     assert (core.phase, core.index, diagnoses(core)) == (JobPhase.RUNNING, 1, ["inconclusive"])
-    assert not any(record.suspect for record in core.state.roster.slots())
+    assert not any(record.is_excluded for record in core.state.roster.slots())
 
 
 GRADIENTS = Rejection("gradients", "nan", "nan", "nan")
@@ -253,7 +253,7 @@ def test_the_checkpoint_is_suspected_first_if_all_ranks_fail_right_after_it() ->
         check(core, slot)
     assert diagnoses(core) == ["correct", "correct"]
     assert "because of the previous checkpoint" in core.logged("result")[-1]
-    assert not any(record.suspect for record in core.state.roster.slots())
+    assert not any(record.is_excluded for record in core.state.roster.slots())
 
 
 def test_the_checkpoint_is_not_blamed_if_the_device_has_changed_too() -> None:

@@ -2,6 +2,7 @@
 
 import pytest
 
+from perdure.controller.core.policies.placement.spares import hot_spares
 from perdure.controller.core.state.events import Opened, OperatorAsked
 from perdure.protocol.config.knobs import OFF
 from perdure.protocol.control.operator_request import Action, OperatorRequest
@@ -37,7 +38,7 @@ def test_further_nodes_remain_hot_spares(given):
     core.restart()
     core.join("n3")
     assert not core.after(100)
-    assert (len(core.seats), len(core.state.reserves)) == (4, 4)
+    assert (len(core.seats), len(hot_spares(core.state))) == (4, 4)
 
 
 @pytest.mark.parametrize("given", [{"grow_wait": OFF}, {"least": 0}, {"world_size_multiple_of": 4, "present": 2}])

@@ -328,7 +328,7 @@ def test_an_impossible_request_is_refused_and_changes_nothing(
     core = running(active, msgspec.structs.replace(SAVING, min_world_size=least))
     assert ask(core, Action.DRAIN, target).startswith(why)
     assert not core.order("n0").hold
-    assert not any(record.suspect for record in core.state.roster.slots())
+    assert not any(record.is_excluded for record in core.state.roster.slots())
 
 
 @pytest.mark.parametrize("target", ["host[0-1]", "host0,host1", "0,1", "[0-1]", "host0,0,host1"])

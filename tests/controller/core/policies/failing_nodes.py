@@ -39,8 +39,8 @@ def runs_on(core, agent):
 
 def excluded(core):
     """Return the agents that this attempt has excluded, or that the next one should avoid."""
-    avoided = core.state.retries.avoided_nodes
-    return {record.agent.name for record in core.state.roster.slots() if record.suspect or record.node in avoided}
+    avoided = core.state.nodes_to_avoid()
+    return {record.agent.name for record in core.state.roster.slots() if record.is_excluded or record.node in avoided}
 
 
 def fail(core, ranks, **fault):

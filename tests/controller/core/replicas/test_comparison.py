@@ -119,7 +119,7 @@ def test_rank_that_diverges_by_design_is_not_excluded(size: int, active: int, ro
         job.begin("a" * active).report(11, "a" * active, {0: 1})
         job.core.settle()
     assert (job.core.phase, job.core.index, diagnoses(job)) == (JobPhase.RUNNING, rounds, ["correct"])
-    assert not any(record.suspect for record in job.core.state.roster.slots())
+    assert not any(record.is_excluded for record in job.core.state.roster.slots())
 
 
 def test_mismatch_of_two_replicas_is_ambiguous_and_accepted_if_it_repeats() -> None:

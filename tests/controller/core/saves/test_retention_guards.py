@@ -6,6 +6,7 @@ import pytest
 
 from perdure.controller.core.saves import retention
 from perdure.controller.core.state.phase import JobPhase
+from perdure.controller.core.state.progress import Progress
 from perdure.controller.core.state.saves import CheckpointKind, Suspicion, TierState
 from perdure.protocol.checkpoints import SaveEvent, SaveReport
 from perdure.protocol.divergence import Divergence, LossReport, LossState
@@ -122,7 +123,7 @@ def test_a_rescue_displaces_no_local_checkpoint():
 def test_a_stop_confirms_no_quarantine(stop, deleted):
     job = running(most_recent_k=1)
     suspect = checkpoint(job, 10)
-    job.saves.suspicions.known = [Suspicion(suspect.save, "NaN", 11, is_unreadable=False, reached=(0, 12))]
+    job.saves.suspicions.known = [Suspicion(suspect.save, "NaN", 11, is_unreadable=False, reached=Progress(0, 12))]
     job.completed = 1
     job.stop.request = stop
     assert superseded(job, by=[20]) == deleted

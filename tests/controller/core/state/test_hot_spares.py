@@ -2,11 +2,11 @@
 
 import pytest
 
-from perdure.controller.core.phases.planned_restart import plan_restart
-from perdure.controller.core.policies.placement.segments import keeps_segments
+from perdure.controller.core.policies.moves.plans import plan_drain
+from perdure.controller.core.policies.placement.spares import can_replace, hot_spares
 from perdure.controller.core.policies.processes.deaths import START_FAILURES_LIMIT
+from perdure.controller.core.state.doubts import Reason
 from perdure.controller.core.state.phase import JobPhase
-from perdure.controller.core.state.roster import LeftOut
 from perdure.protocol.messages.controller_agent import SlotPhase, SlotState
 from perdure.protocol.reports.node_health import HealthFinding, Problem
 from perdure.protocol.settings import Settings
@@ -24,7 +24,11 @@ def start(layout=(2, 2, 2), **knobs):
 
 
 def spares(core):
-    return [record.slot for record in core.state.reserves]
+    return [record.slot for record in hot_spares(core.state)]
+
+
+def has_spare_for(core, record):
+    return can_replace(core.state, core.state.excluded_with(record), Reason.KEEPS_FAILING)
 
 
 def record_of(core, slot):
@@ -93,14 +97,14 @@ def test_a_rejected_result_is_retried_in_place_beside_the_rest_of_an_excluded_no
 
 def test_the_rest_of_an_excluded_node_allows_no_drain():
     core = break_gpu(layout=(3, 1, 2, 1))
-    assert plan_restart(core.state, "a drain", [record_of(core, "n1/0")], dismisses=True)
+    assert plan_drain(core.state, "a drain", [record_of(core, "n1/0")])
     assert not core.state.stop.planned
 
 
 def test_the_rest_of_an_excluded_node_fills_no_segment():
     core = break_gpu(segment_size=2)
-    assert keeps_segments(core.state, [])
-    assert not keeps_segments(core.state, [record_of(core, "n1/0")])
+    assert can_replace(core.state, [], Reason.KEEPS_FAILING)
+    assert not can_replace(core.state, [record_of(core, "n1/0")], Reason.KEEPS_FAILING)
 
 
 @pytest.mark.parametrize(("granularity", "expected"), [("node", []), ("rank", ["n2/1"])])
@@ -140,12 +144,12 @@ def test_the_new_process_of_a_dead_rank_is_no_spare():
     assert spares(core) == []
 
 
-@pytest.mark.parametrize("reason", LeftOut)
-@pytest.mark.parametrize(("granularity", "can_replace"), [("node", False), ("rank", True)])
-def test_a_node_needs_a_spare_for_each_of_its_ranks(reason, granularity, can_replace):
+@pytest.mark.parametrize("reason", [Reason.KEEPS_FAILING, Reason.WRONG_RESULTS, Reason.NEIGHBOUR])
+@pytest.mark.parametrize(("granularity", "is_replaced"), [("node", False), ("rank", True)])
+def test_a_node_needs_a_spare_for_each_of_its_ranks(reason, granularity, is_replaced):
     core = start(granularity=granularity)
     record = record_of(core, "n0/0")
-    assert core.state.has_spare_for(record)
-    record_of(core, "n2/0").left_out = frozenset({reason})
+    assert has_spare_for(core, record)
+    core.state.doubt(reason, [record_of(core, "n2/0")], "a test")
     assert spares(core) == ["n2/1"]
-    assert core.state.has_spare_for(record) == can_replace
+    assert has_spare_for(core, record) == is_replaced

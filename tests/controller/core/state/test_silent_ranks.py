@@ -111,7 +111,7 @@ def test_repeated_undecided_hangs_exclude_no_slot():
     while core.finished is None and core.state.phase.name == "RUNNING":
         hang(core, [SILENT, SILENT_ELSEWHERE])
     assert core.index >= 2
-    assert not any(record.suspect for record in core.state.roster.slots())
+    assert not any(record.is_excluded for record in core.state.roster.slots())
     assert "rank 0" not in core.ending[1]
 
 

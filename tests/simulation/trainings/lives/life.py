@@ -13,7 +13,6 @@ from perdure.controller.core.state.retries import AttemptCarryover
 from perdure.controller.history.attempt import AttemptHistory
 from perdure.controller.journal.counts import encode_counts, past_of
 from perdure.controller.journal.run_directory import RunDirectory
-from perdure.controller.model.build import build_model
 from perdure.protocol.checkpoints import ShardFailure
 from perdure.protocol.exit_codes import ExitCode
 from perdure.protocol.run_files.verdict import JobEnd
@@ -167,11 +166,7 @@ class Life:
     def _requeue(self) -> None:
         """Exclude the nodes that `perdure requeue` would, and let the site test the nodes of a failed attempt."""
         attempt = self.attempt
-        incidents = []
-        if any(round.failure for round in attempt.history.rounds):
-            model = build_model(self.histories, attempt.epoch + self.clock.now)
-            incidents = [incident for incident in model.incidents if incident.attempt == attempt.number]
-        if excluded := self.scheduler.exclude(bad_nodes(attempt.job.state, incidents)):
+        if excluded := self.scheduler.exclude(bad_nodes(attempt.job.state)):
             self.clock.say("SLURM", f"the job excludes {excluded}")
             self.oracle.check_exclusions(excluded)
         if attempt.has_reached_limit:

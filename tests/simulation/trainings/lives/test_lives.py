@@ -7,8 +7,8 @@ from random import Random
 import pytest
 
 from perdure.controller.core.agents import silent_nodes
-from perdure.controller.core.phases import unwritable_nodes
 from perdure.controller.core.policies.diagnosis import file_systems
+from perdure.controller.core.policies.moves import unwritable_nodes
 from perdure.controller.core.policies.nodes import sit_outs
 from perdure.controller.core.policies.retries import giving_up, infrastructure
 from perdure.controller.core.saves.tiers import copy_choice

@@ -20,7 +20,7 @@ FIXED_SIZE = replace(RANK, min_world_size=2, respawn=True, num_job_retries_on_fa
 
 def blames_no_node(core):
     slots = core.state.roster.slots()
-    return not core.state.retries.avoided_nodes and not any(record.defect or record.left_out for record in slots)
+    return not core.state.nodes_to_avoid() and not any(record.is_excluded for record in slots)
 
 
 def test_a_healthy_job_and_its_restart_make_no_probes():

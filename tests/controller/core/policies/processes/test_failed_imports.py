@@ -1,4 +1,4 @@
-"""An import that fails on only one node costs that node, and one that fails again ends the job."""
+"""An import that fails on some nodes costs those nodes, and one that follows its ranks ends the job."""
 
 import msgspec
 import pytest
@@ -68,11 +68,48 @@ def test_a_spare_that_cannot_import_does_not_end_the_job():
 
 @both
 @pytest.mark.parametrize("past", [None, WORKED])
-def test_an_import_that_fails_on_two_nodes_ends_the_job_at_once(fail, past):
+def test_an_import_that_fails_on_all_nodes_ends_the_job_at_once(fail, past):
     core = job(spares=1, past=past)
-    fail(core, "n0", "n1")
+    fail(core, "n0", "n1", *(["n2"] if fail is fail_at_start else []))
     assert (core.ending[0], excluded(core)) == (ExitCode.FAILED, set())
     assert core.now < 1
+
+
+@both
+@pytest.mark.parametrize(("spares", "code"), [(2, None), (1, ExitCode.REQUEUE)])
+def test_the_job_leaves_all_nodes_on_which_the_import_fails(fail, spares, code):
+    settings = msgspec.structs.replace(SETTINGS, active_world_size=6)
+    core = CoreHarness((2,) * (3 + spares), settings, past=WORKED)
+    fail(core, "n1", "n2")
+    assert (core.state.code or None, excluded(core)) == (code, {"n1", "n2"})
+
+
+def test_each_further_node_extends_the_wait_for_the_others():
+    core = CoreHarness((2,) * 5, msgspec.structs.replace(SETTINGS, active_world_size=6), past=WORKED).form()
+    for agent in ("n0", "n1", "n2"):
+        assert core.phase is JobPhase.RUNNING
+        core.now += 0.6 * OTHER_NODES_S
+        core.fault(f"{agent}/0", error="ModuleNotFoundError", message=ERROR)
+    core.settle()
+    assert (core.ending[0], excluded(core)) == (ExitCode.FAILED, set())
+
+
+def test_a_node_that_fails_before_the_others_have_joined_does_not_end_the_job():
+    core = job(spares=1)
+    core.attach("n1")
+    for slot in slots_of("n1"):
+        core.gone(slot, 1, stderr=ERROR)
+    core.attach("n0", "n2")
+    core.gate(*slots_of("n0", "n2"))
+    assert (core.seats, excluded(core)) == (slots_of("n0", "n2"), {"n1"})
+
+
+@pytest.mark.parametrize(("failing", "code", "nodes"), [(2, 0, {"n1", "n2"}), (3, ExitCode.FAILED, set())])
+def test_a_training_that_has_worked_takes_only_a_third_node_for_proof(failing, code, nodes):
+    core = job(spares=3, past=WORKED)
+    for agent in ["n1", "n2", "n3"][:failing]:
+        fail_in_round(core, agent)
+    assert (core.state.code, excluded(core)) == (code, nodes)
 
 
 def test_an_import_that_fails_on_the_spare_too_ends_the_job_and_clears_the_node():
@@ -101,13 +138,14 @@ def test_the_requeue_stays_within_the_users_limit(fail):
     assert core.ending[0] == ExitCode.FAILED
 
 
-@both
-def test_an_import_that_fails_again_after_the_requeue_ends_the_job(fail):
+@pytest.mark.parametrize(("agent", "code", "nodes"), [("n1", ExitCode.FAILED, set()), ("n0", ExitCode.REQUEUE, {"n0"})])
+def test_an_import_that_follows_its_ranks_through_the_requeue_ends_the_job(agent, code, nodes):
     first = job(spares=0, past=WORKED)
-    fail(first, "n1")
+    fail_in_round(first, "n1")
     core = job(spares=0, past=first.state.past)
-    fail(core, "n0")
-    assert (core.ending[0], excluded(core)) == (ExitCode.FAILED, set())
+    core.nodes["n1"] = "substitute"
+    fail_in_round(core, agent)
+    assert (core.ending[0], excluded(core)) == (code, nodes)
 
 
 @both
@@ -127,6 +165,13 @@ def test_an_import_that_fails_once_after_the_attempt_has_trained_costs_only_a_re
     core.report("n0/0", step=500)
     fail_in_round(core, "n1")
     assert (core.seats, excluded(core), core.now < 1) == (slots_of("n0", "n1"), set(), True)
+
+
+def test_so_does_one_of_a_script_that_reports_no_steps():
+    core = job(spares=1).form()
+    core.now += 70
+    fail_in_round(core, "n1")
+    assert (core.seats, excluded(core), core.now < 71) == (slots_of("n0", "n1"), set(), True)
 
 
 def test_processes_that_wait_for_the_node_in_their_own_rendezvous_start_again_with_new_ranks():

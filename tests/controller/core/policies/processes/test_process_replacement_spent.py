@@ -3,6 +3,7 @@
 import msgspec
 import pytest
 
+from perdure.controller.core.policies.placement.spares import hot_spares
 from perdure.controller.core.state.events import Opened
 from perdure.controller.core.state.phase import JobPhase
 from perdure.protocol.control.operator_request import Action
@@ -113,7 +114,7 @@ def test_a_process_that_is_spent_after_the_next_round_has_begun_becomes_a_hot_sp
     core.attach("n1")
     core.gate("n1/0")
     assert core.renew() == ["n1/0"]
-    assert (core.phase, core.index, [spare.slot for spare in core.state.reserves]) == (JobPhase.RUNNING, 1, ["n1/0"])
+    assert (core.phase, core.index, [spare.slot for spare in hot_spares(core.state)]) == (JobPhase.RUNNING, 1, ["n1/0"])
 
 
 def drained(**settings):

@@ -5,7 +5,7 @@ from itertools import permutations
 import pytest
 from msgspec.structs import replace
 
-from perdure.controller.core.phases.unreliable_devices import COLLECT_S
+from perdure.controller.core.policies.moves.unreliable_devices import COLLECT_S
 from perdure.controller.core.state.events import Tick
 from perdure.protocol.control.script_requests import GROUP_SIZE
 from perdure.protocol.reports.checked_step import ORIGIN, CheckedStep, Rejection, StageRole
@@ -37,7 +37,7 @@ def fail(core, reports):
 
 
 def excluded(core):
-    return [record.slot for record in core.state.roster.slots() if record.suspect]
+    return [record.slot for record in core.state.roster.slots() if record.is_excluded]
 
 
 def counts(core):

@@ -5,8 +5,7 @@ from itertools import pairwise
 import msgspec
 import pytest
 
-from perdure.cli.launch.bad_nodes import bad_nodes
-from perdure.controller.core.policies.retries.infrastructure import OUTAGE_WINDOW_S
+from perdure.controller.core.policies.retries.infrastructure import BRIEF_S, OUTAGE_WINDOW_S
 from perdure.controller.core.state.events import Attached, Opened
 from perdure.controller.core.state.phase import JobPhase
 from perdure.controller.core.state.retries import AttemptCarryover
@@ -180,7 +179,7 @@ def test_a_benched_node_is_the_last_resort_and_is_then_avoided_alone():
     core.settle()
     assert "n3" in core.world
     core.fail_while(bad_path(core, "n3", ["sender itself"]))
-    assert (core.ending[0], excluded(core)) == (ExitCode.REQUEUE, {"n3"})
+    assert (core.ending[0], excluded(core)) == (ExitCode.REQUEUE, {"n3", "n5"})  # n5 is the lost node
 
 
 def test_progress_on_a_benched_node_clears_it():
@@ -326,7 +325,7 @@ def test_a_spare_with_a_dead_port_stands_in_for_no_suspect():
     core = Cluster()
     core.checked("n8", HealthFinding(Problem.LINK_DOWN, "the link of mlx5_0 port 1 is down", 0))
     core.fail_while(bad_path(core, "n3", ["sender itself"]))
-    assert (core.logged("sit_out"), excluded(core)) == ([], {"n2", "n3"})
+    assert (core.logged("sit_out"), excluded(core)) == ([], {"n2", "n3", "n8"})
 
 
 @pytest.mark.parametrize("fault", [NETWORK, {"kind": FaultKind.SOFT_HANG}])
@@ -347,17 +346,27 @@ def test_a_later_requeue_avoids_the_spare_whose_port_is_still_down(is_repaired, 
     core.checked("n3", HealthFinding(Problem.LINK_DOWN, "the link of mlx5_0 port 1 is down", 0))
     core.fail_round({"n2": NETWORK})
     assert "n3" not in core.world
+    core.report("n0/0", step=2 * STEP)
     if is_repaired:
         core.checked("n3")
     core.stop_at_once(ExitCode.REQUEUE, "the time limit")
-    assert bad_nodes(core.state, ()) == avoided
+    assert sorted(core.state.nodes_to_avoid()) == avoided
 
 
 @pytest.mark.parametrize("nodes_at_once", [1, NODES])
-def test_a_program_that_is_killed_for_its_memory_on_several_nodes_is_not_requeued(nodes_at_once):
-    core = Cluster()
-    core.fail_while(lambda: dict.fromkeys(core.world[core.index :][:nodes_at_once], OOM))
-    assert (core.ending[0], excluded(core), core.logged("sit_out")) == (ExitCode.NO_PROGRESS, set(), [])
+def test_a_program_that_is_killed_for_its_memory_on_several_nodes_is_requeued_once(nodes_at_once):
+    core = Cluster(num_job_retries_on_failure=None)
+    for code in (ExitCode.REQUEUE, ExitCode.NO_PROGRESS):
+        core.fail_while(lambda core=core: dict.fromkeys(core.world[core.index % 4 :][:nodes_at_once], OOM))
+        assert (core.ending[0], excluded(core), core.logged("sit_out")) == (code, set(), [])
+        core = core.requeued(num_job_retries_on_failure=None)
+        core.report("n0/0", step=STEP)
+
+
+def test_a_new_program_that_is_killed_for_its_memory_is_not_requeued():
+    core = Cluster(step=0)
+    core.fail_while(outage(core, OOM))
+    assert core.ending[0] == ExitCode.NO_PROGRESS
 
 
 # ---- all nodes report ---------------------------------------------------------------------------------------------
@@ -372,17 +381,32 @@ def test_an_outage_of_up_to_15_minutes_is_outlasted(fault, limit):
     assert core.now < ROUND_S + OUTAGE_WINDOW_S + 1
 
 
-def test_the_remaining_restarts_are_spread_evenly_after_two_plain_retries():
-    core = Cluster()
+def pauses_of_instant_failures(core):
     starts = []
     while core.phase is JobPhase.RUNNING:
         starts.append(core.now)
         for agent in core.world:
             core.fault(f"{agent}/0", **NETWORK)
         core.settle()
-    gaps = [later - earlier for earlier, later in pairwise(starts)]
-    assert max(gaps[:2]) < 1
-    assert gaps[2:] == pytest.approx([OUTAGE_WINDOW_S / 8] * 8, abs=1)
+    return [later - earlier for earlier, later in pairwise(starts)]
+
+
+@pytest.mark.parametrize("restarts", [4, 10])
+def test_no_pause_but_the_last_is_longer_than_the_failure_has_lasted(restarts):
+    pauses = pauses_of_instant_failures(Cluster(num_in_job_restarts=restarts))
+    assert max(pauses[:2]) < 1
+    for index, pause in enumerate(pauses[2:-1], start=2):
+        assert pause <= max(sum(pauses[:index]), BRIEF_S) + 1
+    assert sum(pauses) == pytest.approx(OUTAGE_WINDOW_S, abs=1)
+
+
+@pytest.mark.parametrize(("retries", "pause_s"), [(2, BRIEF_S), (0, OUTAGE_WINDOW_S)])
+def test_the_only_pause_is_brief_unless_the_job_would_end_for_good(retries, pause_s):
+    core = Cluster(num_in_job_restarts=3, num_job_retries_on_failure=retries)
+    assert pauses_of_instant_failures(core)[-1] == pytest.approx(pause_s, abs=1)
+    if retries:
+        again = core.requeued(num_in_job_restarts=3)
+        assert pauses_of_instant_failures(again)[-1] == pytest.approx(OUTAGE_WINDOW_S, abs=1)
 
 
 def test_the_errors_of_one_outage_may_differ():

@@ -6,9 +6,11 @@ from signal import SIGSEGV
 import pytest
 from msgspec.structs import replace
 
+from perdure.controller.core.policies.placement.spares import hot_spares
 from perdure.controller.core.saves import choose
 from perdure.controller.core.saves.trust import quarantine
 from perdure.controller.core.saves.trust.quarantine import RESTORE_ERROR
+from perdure.controller.core.state.progress import Progress
 from perdure.controller.core.state.saves import CheckpointKind, Suspicion, TierState
 from perdure.protocol.faults import LINK_FLAP, FaultKind
 
@@ -22,7 +24,7 @@ checkpoint = partial(states.checkpoint, round=ROUND - 1)
 
 def suspect(job, record, *, is_unreadable=False):
     record.durable.quarantined = True
-    job.saves.suspicions.known.append(Suspicion(record.save, "NaN", record.step, is_unreadable, reached=(0, 99)))
+    job.saves.suspicions.known.append(Suspicion(record.save, "NaN", record.step, is_unreadable, Progress(0, 99)))
     return record
 
 
@@ -99,8 +101,10 @@ def test_a_quarantine_is_confirmed_two_steps_later():
     job = running()
     resume_from(job, checkpoint(job, 10))
     quarantine.fall_back(job, fail(job))
-    assert job.saves.suspicions.unconfirmed(0, 11)
-    assert not job.saves.suspicions.unconfirmed(0, 12)
+    (suspicion,) = job.saves.suspicions.known
+    for step in (11, 12):
+        job.budget.furthest_step = step
+        assert job.has_advanced(suspicion.reached) == (step == 12)
 
 
 @pytest.mark.parametrize(("earlier_readers", "exclusions"), [(set(), 1), ({"host0"}, 0)])
@@ -220,7 +224,7 @@ def test_a_new_step_or_a_checkpoint_resets_the_count_of_exclusions(has_progresse
 
 def test_a_hot_spare_on_the_node_that_cannot_read_is_no_reason_to_exclude_it():
     job = SavingHarness((1, 2), replace(BOTH, active_world_size=2, granularity="rank")).open().state
-    assert [spare.node for spare in job.reserves] == [job.round.assignments[1].node]
+    assert [spare.node for spare in hot_spares(job)] == [job.round.assignments[1].node]
     resume_from(job, checkpoint(job, 10))
     quarantine.skip_unreadable(job, fail(job, error=RESTORE_ERROR))
     assert job.saves.suspicions.exclusion_count == 0

@@ -3,13 +3,13 @@
 import pytest
 from msgspec.structs import replace
 
-from perdure.controller.core.phases.unreliable_devices import COLLECT_S
+from perdure.controller.core.policies.moves.unreliable_devices import COLLECT_S
 from perdure.controller.core.state.events import Tick
 from perdure.protocol.reports.checked_step import CheckedStep, Rejection
 
-from ....mentions import Mentions
-from ..harness import RANK, last_line
-from ..harness_with_saves import SavingHarness
+from .....mentions import Mentions
+from ...harness import RANK, last_line
+from ...harness_with_saves import SavingHarness
 
 LOSS = Rejection("loss", "nan", "nan", "")
 NORM = replace(LOSS, check="norm")
@@ -26,7 +26,7 @@ def reject(core, step, **by_node):
 
 
 def excluded(core):
-    return [record.slot for record in core.state.roster.slots() if record.suspect]
+    return [record.slot for record in core.state.roster.slots() if record.is_excluded]
 
 
 def test_the_second_correction_plans_a_restart_without_the_cause_although_its_victim_reports_first():

@@ -4,30 +4,36 @@ Rules:
 1. Ranks move for a broken GPU that one of them uses. With `preventive_moves=all`, they also move for a lesser finding.
 2. `policies/nodes/move_conditions.py` has the conditions. While one fails, the ranks stay, the log says why, and the
    job saves a checkpoint once, unless the state may be wrong.
-3. A move never goes to a slot that an earlier one has left. If a fault has brought ranks back there, only a broken GPU
-   moves them again.
-4. A move uses no restart budget, and `policies/nodes/move_outcome.py` keeps the world's size.
+3. A move for a lesser finding goes only to hot spares without any doubt, so never to a slot that an earlier one has
+   left. If a fault has brought ranks back there, only a broken GPU moves them again.
+4. A move uses no restart budget, and keeps the world's size.
 5. A rank fails at once if it has stalled after a fatal error of its GPU. So does one whose GPU has an uncorrectable
    memory error, if a hot spare can take over.
 6. If ranks train on after such an error, the attempt keeps its newest durable checkpoint, and its verdict says so.
 """
 
-from ....protocol.control.operator_request import Action, OperatorRequest
-from ....protocol.log_events.faults import NotMovedEvent
-from ....protocol.remarks import Topic
-from ....protocol.reports.node_health import LESSER, Damage, HealthFinding, HealthUpdate, Problem
-from ..agents import intake
-from ..policies.nodes import early_findings, move_conditions, node_health
-from ..policies.nodes.move_conditions import MOVES_LIMIT, Findings
-from ..state.job_state import JobState
-from ..state.operator import PendingRequest
-from ..state.phase import JobPhase, Timer
-from ..state.preventive_moves import PlannedMove
-from ..state.roster import SlotRecord
-from . import planned_restart, requested_steps
+from .....protocol.control.operator_request import Action, OperatorRequest
+from .....protocol.log_events.faults import NotMovedEvent
+from .....protocol.remarks import Topic
+from .....protocol.reports.node_health import Damage, HealthFinding, HealthUpdate, Problem
+from ...agents import intake
+from ...state.doubts import Doubt, Reason
+from ...state.job_state import JobState
+from ...state.operator import PendingRequest
+from ...state.phase import JobPhase, Timer
+from ...state.preventive_moves import PlannedMove
+from ...state.roster import SlotRecord
+from ..nodes import early_findings, move_conditions, node_health
+from ..nodes.early_findings import Findings
+from ..nodes.move_conditions import MOVES_LIMIT
+from ..placement import spares
+from . import plans
 
 REVIEW_S = 5.0
 """While ranks stay on such a node, the conditions are checked at this interval. A hot spare may become ready."""
+
+_LESSER = (Reason.PORT_DOWN, Reason.MINOR, Reason.SLURM_DRAINS)
+_FINDINGS = (Reason.FAILING_GPU, *_LESSER)
 
 
 def on_update(job: JobState, update: HealthUpdate) -> None:
@@ -38,8 +44,8 @@ def on_update(job: JobState, update: HealthUpdate) -> None:
     early_findings.record(job, agent, update.findings)
     if update.round == job.round.index and _may_interrupt(job):
         for record in agent.slots.values():
-            finding = job.preventive.by_slot.get(record)
-            if record.rank is None or finding is None or finding.problem is not Problem.BROKEN_GPU:
+            finding = job.nodes.of(Reason.FAILING_GPU).get(record)
+            if record.rank is None or finding is None:
                 continue
             if record.index in update.stalled or _fails_for_memory(job, record, finding):
                 _fail(job, record, finding, step=update.step, stale_s=update.stalled.get(record.index, 0.0))
@@ -52,8 +58,7 @@ def on_update(job: JobState, update: HealthUpdate) -> None:
 
 def is_needed(job: JobState) -> bool:
     """Whether `review` may have anything to do."""
-    state = job.preventive
-    return bool(state.by_slot or state.drained) or not state.reviewed
+    return bool(job.nodes) or Timer.MOVE in job.timers or Topic.FAILING_GPU in job.training.remarks
 
 
 def review(job: JobState) -> bool:
@@ -62,11 +67,13 @@ def review(job: JobState) -> bool:
     is_due = job.is_due(Timer.MOVE)
     if job.phase is not JobPhase.RUNNING or job.round.faults.reports:
         return False
-    circumstances = job.round.index, job.incarnation, job.settings.preventive_moves, _is_loop_known(job)
+    setting = job.settings.preventive_moves
+    circumstances = job.round.index, job.incarnation, job.nodes.version, setting, _is_loop_known(job)
     if circumstances == state.reviewed and not is_due:
         return False
     state.reviewed = circumstances
     findings = _reasons_to_leave(job)
+    state.explained = {record: doubt for record, doubt in state.explained.items() if record in findings}
     _update_remark(job, findings)
     if not findings:
         job.disarm(Timer.MOVE)
@@ -83,19 +90,22 @@ def review(job: JobState) -> bool:
     return _move_or_stay(job, findings)
 
 
-def _reasons_to_leave(job: JobState) -> dict[SlotRecord, HealthFinding]:
-    state = job.preventive
-    includes_minor = job.settings.preventive_moves == "all"
-    reasons: dict[SlotRecord, HealthFinding] = {}
-    for record, finding in state.findings(job.roster).items():
-        counts_as_minor = includes_minor and finding.problem in LESSER and record not in state.left
-        if record.rank is not None and (finding.problem is Problem.BROKEN_GPU or counts_as_minor):
-            reasons[record] = finding
-    return reasons
+def _reasons_to_leave(job: JobState) -> Findings:
+    """Return the worst finding about each slot whose rank should move, from the worst slot on."""
+    found: dict[SlotRecord, Doubt] = {}
+    for reason in _FINDINGS if job.settings.preventive_moves == "all" else [Reason.FAILING_GPU]:
+        for place, doubt in job.nodes.of(reason).items():
+            slots = job.roster.slots_on(place) if isinstance(place, str) else [place]
+            if reason in _LESSER:
+                slots = [record for record in slots if not job.nodes.has(record, Reason.LEFT)]
+            found.update((record, doubt) for record in slots if record not in found)
+    records = [record for record in found if record.rank is not None and not record.agent.lost]
+    records.sort(key=lambda record: (found[record].order, record.order, record.index))
+    return {record: found[record] for record in records}
 
 
-def _broken(findings: Findings) -> dict[SlotRecord, HealthFinding]:
-    return {record: finding for record, finding in findings.items() if finding.problem is Problem.BROKEN_GPU}
+def _broken(findings: Findings) -> Findings:
+    return {record: finding for record, finding in findings.items() if finding.reason is Reason.FAILING_GPU}
 
 
 def _update_remark(job: JobState, findings: Findings) -> None:
@@ -138,18 +148,18 @@ def _may_interrupt(job: JobState) -> bool:
     return _is_training(job) and not job.settings.observe_only and not job.debuggers.suspends_timeouts
 
 
-def _fails_for_memory(job: JobState, record: SlotRecord, finding: HealthFinding) -> bool:
-    if finding.damage is not Damage.MEMORY or move_conditions.why_no_restart(job) is not None:
+def _fails_for_memory(job: JobState, record: SlotRecord, finding: Doubt) -> bool:
+    if finding.weight != Damage.MEMORY or move_conditions.why_no_restart(job) is not None:
         return False
     limit = job.settings.max_rank_faults
     if limit is not None and job.budget.rank_faults >= limit:
         return False
-    return bool(move_conditions.replaceable(job, {record: finding}))
+    return spares.can_replace(job, job.excluded_with(record), Reason.FAILING_GPU)
 
 
-def _fail(job: JobState, record: SlotRecord, finding: HealthFinding, *, step: int, stale_s: float) -> None:
+def _fail(job: JobState, record: SlotRecord, finding: Doubt, *, step: int, stale_s: float) -> None:
     intake.blame_device(job, record, finding.text, step=step, stale_s=stale_s)
-    node_health.exclude(job, [record], finding)
+    node_health.exclude(job, [record], HealthFinding(Problem.BROKEN_GPU, finding.text, record.index))
 
 
 # ---- moving or staying ----------------------------------------------------------------------------------------
@@ -161,12 +171,12 @@ def _move_or_stay(job: JobState, findings: Findings) -> bool:
         return False
     if why := move_conditions.why_no_restart(job):
         return _stay(job, findings, why)
-    leaving = move_conditions.replaceable(job, findings)
+    leaving = {record: findings[record] for record in spares.replaceable(job, findings)}
     if not leaving:
         return _stay(job, findings, "no healthy hot spare can take them")
     why = (
         move_conditions.why_no_save(job)
-        or requested_steps.checkpoint_refusal(job, keeps=False)
+        or move_conditions.checkpoint_refusal(job, keeps=False)
         or move_conditions.why_inexact(job)
         or move_conditions.why_too_soon(job)
     )
@@ -177,15 +187,13 @@ def _move_or_stay(job: JobState, findings: Findings) -> bool:
     return True
 
 
-def _plan_move(job: JobState, findings: dict[SlotRecord, HealthFinding]) -> str:
+def _plan_move(job: JobState, findings: dict[SlotRecord, Doubt]) -> str:
     """Plan the restart. Return an empty string, or why it is refused."""
     nodes = early_findings.nodes_of(findings)
     why = f"a preventive move from {early_findings.name_nodes(nodes)}"
-    if refusal := planned_restart.plan_restart(job, why, findings):
+    if refusal := plans.plan_move(job, why, findings, Reason.LEFT):
         return refusal
-    tentative = job.stop.tentative
-    assert tentative is not None, "no other restart was planned, and the script is not unmodified"
-    job.stop.move = PlannedMove(why, findings, list(tentative.slow))
+    job.stop.move = PlannedMove(why, findings)
     state = job.preventive
     state.planned_at = [*state.planned_at, job.now - job.began][-MOVES_LIMIT:]
     return ""
@@ -193,11 +201,11 @@ def _plan_move(job: JobState, findings: dict[SlotRecord, HealthFinding]) -> str:
 
 def _stay(job: JobState, findings: Findings, why: str) -> bool:
     """Log once why the ranks stay, and save a checkpoint if that is safe. Return whether one is requested."""
-    state = job.preventive
-    news = {record: finding for record, finding in findings.items() if record not in state.explained}
+    explained = job.preventive.explained
+    news = {slot: new for slot, new in findings.items() if slot not in explained or new.order < explained[slot].order}
     if not news:
         return False
-    state.explained.update(news)
+    explained.update(news)
     text = f"{early_findings.describe(news)}; the ranks stay, because {why}"
     saves = bool(_broken(news)) and _perdure_saves(job) and move_conditions.why_no_save(job) is None
     if saves:
@@ -218,4 +226,4 @@ def _perdure_saves(job: JobState) -> bool:
     """Whether perdure writes the job's checkpoints, and not a framework or the script."""
     if job.command_limits.saves_itself or job.script.own_saves_round >= job.budget.first_round:
         return False
-    return not requested_steps.checkpoint_refusal(job, keeps=False)
+    return not move_conditions.checkpoint_refusal(job, keeps=False)

@@ -12,14 +12,15 @@ from .....protocol.control.script_requests import GROUP_SIZE
 from .....protocol.host.grouping import grouped
 from .....protocol.log_events.faults import SuspectEvent
 from ...state import wording
+from ...state.doubts import Reason
 from ...state.job_state import JobState
-from ...state.roster import LeftOut, SlotRecord
-from ..placement.segments import keeps_segments
+from ...state.roster import SlotRecord
+from ..placement import spares
 
 
-def can_replace(job: JobState, suspects: Sequence[SlotRecord], reserves: Sequence[SlotRecord]) -> bool:
-    """Whether `reserves`, or else the neighbours of earlier suspects, can take the ranks of the `suspects`."""
-    return _suffice(job, suspects, reserves) or _suffice(job, suspects, [*reserves, *_neighbours(job)])
+def can_replace(job: JobState, suspects: Sequence[SlotRecord], *, coming: bool = False) -> bool:
+    """Whether hot spares, with the neighbours of earlier suspects if need be, can take the ranks of the `suspects`."""
+    return spares.can_replace(job, suspects, Reason.WRONG_RESULTS, coming=coming, also=_neighbours(job))
 
 
 def _neighbours(job: JobState) -> list[SlotRecord]:
@@ -28,33 +29,30 @@ def _neighbours(job: JobState) -> list[SlotRecord]:
     return [record for record in excluded if record.usable_if_needed and record.waits_for(job.completed)]
 
 
-def _suffice(job: JobState, slots: Sequence[SlotRecord], reserves: Sequence[SlotRecord]) -> bool:
-    """Whether `reserves` can take all ranks of `slots`."""
-    needed = sum(record in job.round.rank_of for record in slots)
-    return len(set(reserves).difference(slots)) >= needed and keeps_segments(job, slots)
-
-
-def leave_out(job: JobState, suspects: Sequence[SlotRecord]) -> list[SlotRecord]:
-    """Exclude the `suspects`, for which there are hot spares. Return all slots that leave."""
-    if not _suffice(job, suspects, job.expected_reserves):
-        for record in _neighbours(job):
-            record.left_out -= {LeftOut.SLOW}
-            del job.diagnoses.left_out[record]
+def _suffice(job: JobState, slots: Sequence[SlotRecord]) -> bool:
     # A spare node whose last processes are still starting is worth the wait.
-    reserves = job.expected_reserves
+    return spares.can_replace(job, slots, Reason.WRONG_RESULTS, coming=True)
+
+
+def exclude(job: JobState, suspects: Sequence[SlotRecord], why: str) -> list[SlotRecord]:
+    """Exclude the `suspects`, for which there are hot spares. Return all slots that leave."""
+    if not _suffice(job, suspects):
+        for record in _neighbours(job):
+            job.nodes.clear(Reason.NEIGHBOUR, [record])
+            del job.diagnoses.left_out[record]
     by_node = grouped((record.node, record) for record in suspects)
     reasons = {record: [record] for record in suspects}
     if job.settings.granularity == "node":
         whole = {mate: there for there in by_node.values() for mate in job.excluded_with(there[0])}
-        if _suffice(job, list(whole), reserves):
+        if _suffice(job, list(whole)):
             reasons = whole
         elif not job.script.is_megatron or has_groups(job):
-            _warn_of_splits(job, by_node, reserves)
+            _warn_of_splits(job, by_node)
     for record, causes in reasons.items():
         if record in causes:
-            record.left_out |= {LeftOut.DOUBTED}
-        elif not record.suspect:
-            record.left_out |= {LeftOut.SLOW}
+            job.doubt(Reason.WRONG_RESULTS, [record], why)
+        elif not record.is_excluded:
+            job.doubt(Reason.NEIGHBOUR, [record], why)
         else:
             continue
         job.diagnoses.left_out.setdefault(record, set()).update(cause.slot for cause in causes)
@@ -66,10 +64,9 @@ def has_groups(job: JobState) -> bool:
     return job.script.asked.get(GROUP_SIZE, 1) != 1
 
 
-def _warn_of_splits(job: JobState, by_node: dict[str, list[SlotRecord]], reserves: Sequence[SlotRecord]) -> None:
+def _warn_of_splits(job: JobState, by_node: dict[str, list[SlotRecord]]) -> None:
     for node, suspects in by_node.items():
-        spares_there = sum(reserve.node == node for reserve in reserves)
-        if spares_there < len(suspects) < job.round.ranks_on[node]:
+        if spares.count_on(job, node) < len(suspects) < job.round.ranks_on[node]:
             moved = wording.ranks(job.round.rank_of[record] for record in suspects)
             text = f"too few hot spares to replace all of {node}, so the job moves only {moved} to another node"
             risk = "that splits any tensor- or expert-parallel group with other ranks there, which slows every step"

@@ -19,7 +19,7 @@ from perdure.protocol.exactness import Exactness
 from perdure.protocol.reports.node_health import Damage, HealthFinding, HealthUpdate, Problem
 from perdure.protocol.reports.risk import Protection, RiskReport
 
-from .planned_restarts import SAVING, ask, come_back, running
+from ...phases.planned_restarts import SAVING, ask, come_back, running
 
 RESET = HealthFinding(Problem.BROKEN_GPU, "GPU 0 needs a reset", 0)
 FATAL = HealthFinding(Problem.BROKEN_GPU, "GPU 0 had Xid 119", 0, Damage.FATAL)

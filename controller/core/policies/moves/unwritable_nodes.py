@@ -21,17 +21,18 @@ The response:
 After a failed commit, all nodes make the test, and `unshared_save.py` compares their results.
 """
 
-from ....protocol.checkpoints import WriteTest, WriteTestResult
-from ....protocol.host.text import lasting
-from ....protocol.log_events.blame import UnwritableNodeEvent
-from ....protocol.reports.risk import ReplicaReach
-from ..agents import intake
-from ..policies.nodes import move_conditions, suspect_nodes
-from ..policies.placement.segments import count_usable
-from ..saves import orders, safety
-from ..saves.tracking import node_failures
-from ..state.job_state import JobState
-from ..state.phase import IN_THE_FUNCTION, Timer
+from .....protocol.checkpoints import WriteTest, WriteTestResult
+from .....protocol.host.text import lasting
+from .....protocol.log_events.blame import UnwritableNodeEvent
+from .....protocol.reports.risk import ReplicaReach
+from ...agents import intake
+from ...saves import orders, safety
+from ...saves.tracking import node_failures
+from ...state.doubts import Reason
+from ...state.job_state import JobState
+from ...state.phase import IN_THE_FUNCTION, Timer
+from ..nodes import move_conditions
+from ..placement import spares
 from . import unshared_save
 
 PATIENCE_S = 600.0
@@ -97,13 +98,6 @@ def holds_completion(job: JobState) -> bool:
     return True
 
 
-def avoid_suspects(job: JobState) -> bool:
-    """Let the requeue of a job that is ending avoid the suspects."""
-    for node in sorted(job.unwritable.suspects.keys() - job.retries.avoided_nodes):
-        suspect_nodes.avoid_node(job, node, _describe(job, node))
-    return False
-
-
 # ---- the test -------------------------------------------------------------------------------------------------
 
 
@@ -125,12 +119,11 @@ def _begin_test(job: JobState) -> None:
     state.test_count += 1
     state.test = WriteTest(state.test_count, state.directory)
     witnesses = [node for node in job.round.ranks_on if node not in state.failures][:WITNESSES]
-    spares = [record.node for record in job.expected_reserves]
     if state.uncommitted_in is not None:
         marker = f"{MARKER}{job.attempt_id:x}-{state.test_count}"
         state.test = WriteTest(state.test_count, state.uncommitted_in, marker)
         witnesses = list(job.round.ranks_on)
-    state.results = dict.fromkeys((*_failing_nodes(job), *witnesses, *spares))
+    state.results = dict.fromkeys((*_failing_nodes(job), *witnesses, *spares.spare_nodes(job)))
     _touch_tested(job)
     job.arm(Timer.WRITE_TEST, ANSWER_S)
 
@@ -159,9 +152,10 @@ def _judge_results(job: JobState) -> None:
     state = job.unwritable
     passed = {node for node, result in state.results.items() if result is not None and result.error is None}
     full = {node for node, result in state.results.items() if result is not None and result.is_full}
-    state.unfit_spares = set()
+    job.nodes.clear(Reason.FAILED_WRITE_TEST)
     if passed:  # otherwise the storage has failed, and not a node
-        state.unfit_spares = state.results.keys() - passed - full - job.round.ranks_on.keys()
+        unfit = state.results.keys() - passed - full - job.round.ranks_on.keys()
+        job.doubt(Reason.FAILED_WRITE_TEST, sorted(unfit), state.directory)
     for node in _failing_nodes(job):
         result = state.results.get(node)
         if result is None:
@@ -171,7 +165,7 @@ def _judge_results(job: JobState) -> None:
         elif result.is_full or not passed:
             node_failures.clear(job, node, "the storage is full, or fails on other nodes too")
         else:
-            state.suspects[node] = result.error
+            job.doubt(Reason.UNWRITABLE, [node], result.error)
             orders.relieve(job, node)
 
 
@@ -179,12 +173,16 @@ def _judge_results(job: JobState) -> None:
 
 
 def _suspects_with_ranks(job: JobState) -> list[str]:
-    state = job.unwritable
-    return [node for node in state.suspects if node in job.round.ranks_on and node in state.failures]
+    suspects = job.nodes.nodes_with(Reason.UNWRITABLE)
+    return [node for node in suspects if node in job.round.ranks_on and node in job.unwritable.failures]
+
+
+def _error_on(job: JobState, node: str) -> str:
+    return job.nodes.of(Reason.UNWRITABLE)[node].text
 
 
 def _describe(job: JobState, node: str) -> str:
-    return f"node {node} cannot save checkpoints, although other nodes can write ({job.unwritable.suspects[node]})"
+    return f"node {node} cannot save checkpoints, although other nodes can write ({_error_on(job, node)})"
 
 
 def _move_or_stay(job: JobState) -> bool:
@@ -208,7 +206,8 @@ def _move_or_stay(job: JobState) -> bool:
         del state.failures[node]
         slots = [record for record in job.roster.slots_on(node) if record in job.round.rank_of]
         state.moved.update({job.round.rank_of[record]: node for record in slots})
-        intake.blame_storage(job, slots[0], state.suspects[node])
+        job.nodes.leaving.update(dict.fromkeys(slots, _describe(job, node)))
+        intake.blame_storage(job, slots[0], _error_on(job, node))
     return True
 
 
@@ -222,19 +221,13 @@ def _why_stay(job: JobState, nodes: list[str]) -> str | None:
         return "the ranks are stopping already"
     if job.unwritable.move_count >= move_conditions.MOVES_LIMIT:
         return f"{move_conditions.MOVES_LIMIT} moves have not led to a checkpoint"
-    if not nodes or not _have_spares(job, nodes):
+    slots = [record for node in nodes for record in job.roster.slots_on(node)]
+    if not nodes or not spares.can_replace(job, slots, Reason.UNWRITABLE):
         return "no hot spare that can write is ready; a requeue avoids the node"
     lasted_s = job.age_s - min(job.unwritable.failures[node].since_s for node in nodes)
     if lasted_s >= PATIENCE_S or _is_training_over(job) or _steps_survive(job, nodes):
         return None
     return f"a move would lose the unsaved steps; it follows once saves have failed for {lasting(PATIENCE_S)}"
-
-
-def _have_spares(job: JobState, nodes: list[str]) -> bool:
-    state = job.unwritable
-    unfit = {*nodes, *state.suspects, *state.unfit_spares}
-    slots = [record for record in (*job.round.assignments.values(), *job.reserves) if record.node not in unfit]
-    return count_usable(slots, job.settings.segment_size) >= job.round.size
 
 
 def _steps_survive(job: JobState, nodes: list[str]) -> bool:

@@ -3,17 +3,16 @@
 import pytest
 from msgspec.structs import replace
 
-from perdure.cli.launch.bad_nodes import bad_nodes
-from perdure.controller.core.phases.unwritable_nodes import ANSWER_S
+from perdure.controller.core.policies.moves.unwritable_nodes import ANSWER_S
 from perdure.controller.core.state.events import Tick
 from perdure.controller.core.state.phase import JobPhase
 from perdure.protocol.checkpoints import SaveEvent, WriteTestResult
 from perdure.protocol.control.script_requests import FrameworkSave
 from perdure.protocol.exit_codes import ExitCode
 
-from ....mentions import Mentions
-from ..harness_with_saves import DURABLE
-from .planned_restarts import SAVING, running
+from .....mentions import Mentions
+from ...harness_with_saves import DURABLE
+from ...phases.planned_restarts import SAVING, running
 from .test_unwritable_nodes import asked, nodes, training
 
 
@@ -72,7 +71,7 @@ def test_without_a_spare_the_requeue_avoids_it(fails, restarts):
     answer(core, "aba", with_checkpoint="b")  # of another training
     core.settle()
     assert core.ending[0] == ExitCode.REQUEUE
-    assert bad_nodes(core.state, []) == ["host1"]
+    assert list(core.state.nodes_to_avoid()) == ["host1"]
 
 
 @either_writer

@@ -13,14 +13,15 @@ the same answer share a directory.
 
 from collections import defaultdict
 
-from ....protocol.checkpoints import Tier, WriteTestResult
-from ....protocol.exit_codes import ExitCode
-from ....protocol.log_events.blame import UnwritableNodeEvent
-from ..agents import intake
-from ..policies.nodes import move_conditions
-from ..saves import orders, retention, safety
-from ..state import wording
-from ..state.job_state import JobState
+from .....protocol.checkpoints import Tier, WriteTestResult
+from .....protocol.exit_codes import ExitCode
+from .....protocol.log_events.blame import UnwritableNodeEvent
+from ...agents import intake
+from ...saves import orders, retention, safety
+from ...state import wording
+from ...state.doubts import Reason
+from ...state.job_state import JobState
+from ..nodes import move_conditions
 
 
 def judge(job: JobState, directory: str, results: list[WriteTestResult | None]) -> bool:
@@ -58,7 +59,7 @@ def _may_act(job: JobState, problem: str) -> bool:
 
 def _leave(job: JobState, nodes: list[str], why: str) -> bool:
     for node in nodes:
-        job.unwritable.suspects[node] = why
+        job.doubt(Reason.UNWRITABLE, [node], why)
         job.unwritable.failures.pop(node, None)
         job.log(UnwritableNodeEvent(f"node {node} cannot save checkpoints, because {why}", level="error", node=node))
     for node in nodes:
@@ -72,7 +73,7 @@ def _leave(job: JobState, nodes: list[str], why: str) -> bool:
     _drop_uncommitted(job)
     for node in nodes:
         slots = list(job.roster.slots_on(node))
-        job.leave_out(slots, f"node {node} does not share `save`")
+        job.exclude(slots, f"node {node} does not share `save`")
         ranked = [record for record in slots if record in job.round.rank_of]
         if ranked:
             intake.blame_storage(job, ranked[0], why)

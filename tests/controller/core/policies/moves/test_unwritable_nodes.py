@@ -5,8 +5,8 @@ import errno
 import pytest
 from msgspec.structs import replace
 
-from perdure.cli.launch.bad_nodes import bad_nodes
-from perdure.controller.core.phases.unwritable_nodes import ANSWER_S, PATIENCE_S, REVIEW_S
+from perdure.controller.core.policies.moves.unwritable_nodes import ANSWER_S, PATIENCE_S, REVIEW_S
+from perdure.controller.core.state.doubts import Reason
 from perdure.controller.core.state.events import Tick
 from perdure.controller.core.state.phase import JobPhase
 from perdure.protocol.checkpoints import SaveEvent, ShardFailure, StagedShard, WriteTestResult
@@ -14,9 +14,9 @@ from perdure.protocol.control.script_requests import FrameworkCheckpoint, Framew
 from perdure.protocol.reports.node_health import HealthFinding, Problem
 from perdure.protocol.reports.risk import Protection, ReplicaReach, RiskReport
 
-from ....mentions import Mentions
-from ..harness_with_saves import DURABLE, LOCAL
-from .planned_restarts import SAVING, running
+from .....mentions import Mentions
+from ...harness_with_saves import DURABLE, LOCAL
+from ...phases.planned_restarts import SAVING, running
 
 READ_ONLY = "cannot write into /save: Read-only file system"
 STANDBYS = Protection(standby_steps=1)
@@ -72,7 +72,7 @@ def break_node(core, place=0, fails=perdure_fails, also=()):
 
 def avoided(core):
     core.stop_at_once(75, "the time limit is near")
-    return bad_nodes(core.state, [])
+    return sorted(core.state.nodes_to_avoid())
 
 
 either_writer = pytest.mark.parametrize("fails", [perdure_fails, megatron_fails])
@@ -115,7 +115,7 @@ def test_no_node_is_suspect_unless_the_test_fails_only_there(broken, is_full):
     perdure_fails(core, 20, 0)
     perdure_fails(core, 30, 0)
     answer(core, *broken, is_full=is_full)
-    assert (core.phase, core.state.unwritable.unfit_spares) == (JobPhase.RUNNING, set())
+    assert (core.phase, core.state.nodes.nodes_with(Reason.FAILED_WRITE_TEST)) == (JobPhase.RUNNING, [])
     assert avoided(core) == []
 
 
@@ -295,4 +295,4 @@ def test_a_node_that_cannot_write_is_no_spare_for_the_suspects_of_a_bad_path():
     while core.phase is JobPhase.RUNNING:
         core.fault("n2/0", error="DistBackendError", message="NET/IB: Got completion with error 12", peer_error=True)
         core.settle()
-    assert (core.logged("sit_out"), bad_nodes(core.state, [])) == ([], ["host0", "host2"])
+    assert (core.logged("sit_out"), sorted(core.state.nodes_to_avoid())) == ([], ["host0", "host2"])

@@ -6,24 +6,25 @@ Such a device probably also makes errors that pass every check. Rules:
    counts only for its suspects (`policies/results/suspects.py`).
 2. If those are all of several ranks, the cause is unknown, and no device is replaced for it. If any stage of a pipeline
    may be the cause, the step counts for no device.
-3. The device leaves in a planned restart, which loses no step. Like a straggler, it leaves only if hot spares keep the
-   world's size, and is used again if the job would otherwise end.
+3. The device leaves in a planned restart, which loses no step. It leaves only if hot spares keep the world's size,
+   and is used again if the job would otherwise end.
 4. A result that two devices have rejected alike comes from the batch or the program, so it counts for neither.
 """
 
 from collections import Counter
 
-from ....protocol.host.text import first_few
-from ....protocol.log_events.faults import SuspectEvent
-from ....protocol.remarks import Topic
-from ..policies.placement.placement import CannotPlace
-from ..policies.results.suspects import suspected_check
-from ..state import wording
-from ..state.diagnoses import Device, Diagnosis, RejectedStep
-from ..state.job_state import JobState
-from ..state.phase import JobPhase, Timer
-from ..state.roster import LeftOut, SlotRecord
-from . import planned_restart
+from .....protocol.host.text import first_few
+from .....protocol.log_events.faults import SuspectEvent
+from .....protocol.remarks import Topic
+from ...state import wording
+from ...state.diagnoses import Device, Diagnosis, RejectedStep
+from ...state.doubts import Reason
+from ...state.job_state import JobState
+from ...state.phase import JobPhase, Timer
+from ...state.roster import SlotRecord
+from ..placement import spares
+from ..results.suspects import suspected_check
+from . import plans
 
 COLLECT_S = 1.0
 """How long the other ranks' reports may take. All ranks send them at the end of the same rerun."""
@@ -45,7 +46,7 @@ def decide(job: JobState) -> bool:
     unreliable = _count(job, number, counts.uncounted.pop(counts.last_counted))
     _discount_if_cleared(job, number)
     _update_remark(job)
-    if unreliable and not planned_restart.why_no_round(job):
+    if unreliable and not plans.why_no_round(job):
         _replace(job, unreliable)
     return True
 
@@ -92,7 +93,7 @@ def _count(job: JobState, number: int, step: RejectedStep) -> dict[SlotRecord, i
         if is_cause_unknown or record in step.uncorrected:
             continue
         counts.corrected[device] += 1
-        if counts.corrected[device] >= CORRECTED_LIMIT and not record.suspect:
+        if counts.corrected[device] >= CORRECTED_LIMIT and not record.is_excluded:
             unreliable[record] = counts.corrected[device]
     return unreliable
 
@@ -107,23 +108,15 @@ def _describe(device: Device) -> str:
 def _replace(job: JobState, unreliable: dict[SlotRecord, int]) -> None:
     times = min(unreliable.values())
     why = f"a rerun has corrected the results of {wording.listing(record.slot for record in unreliable)} {times} times"
-    out = {excluded for record in unreliable for excluded in job.excluded_with(record)}
-    if not _has_spares(job, out):
+    out = dict.fromkeys(excluded for record in unreliable for excluded in job.excluded_with(record))
+    if not spares.can_replace(job, out, Reason.UNRELIABLE, coming=True):
         if times == CORRECTED_LIMIT:  # each further error tries again, without another line
             job.log(SuspectEvent(f"{why}, but no hot spare is available: check the hardware", level="warning"))
         return
     can_save = job.keeps_saves or job.script.own_saves_round == job.round.index
     if can_save and job.phase is JobPhase.RUNNING:
-        refusal = planned_restart.plan_restart(job, why, unreliable)
+        refusal = plans.plan_move(job, why, unreliable, Reason.UNRELIABLE)
         if not refusal:
             return
-    for record in out:
-        record.left_out |= {LeftOut.SLOW}
+    job.doubt(Reason.UNRELIABLE, out, why)
     job.log(SuspectEvent(f"{why}: a hot spare takes over at the next restart", level="warning"))
-
-
-def _has_spares(job: JobState, out: set[SlotRecord]) -> bool:
-    try:
-        return planned_restart.size_without(job, out) >= job.round.size
-    except CannotPlace:
-        return False

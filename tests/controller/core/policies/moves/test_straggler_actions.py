@@ -10,9 +10,9 @@ from perdure.controller.core.state.phase import JobPhase
 from perdure.controller.core.state.stragglers import Straggler
 from perdure.protocol.exit_codes import ExitCode
 
-from ....mentions import Mentions
-from ..harness import RANK
-from ..harness_with_saves import SavingHarness
+from .....mentions import Mentions
+from ...harness import RANK
+from ...harness_with_saves import SavingHarness
 
 COST_S = 20.0
 """Of a round."""

@@ -1,0 +1,1 @@
+"""Moves the ranks of a working round to hot spares, and plans the restarts for that."""
