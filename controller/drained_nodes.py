@@ -21,6 +21,7 @@ from ..protocol.host.host_lists import compress, is_plain_name
 from ..protocol.host.notes import Warn
 from ..protocol.host.slurm import query_environment
 from ..protocol.host.text import excerpt
+from .core.state.doubts import Reason
 from .core.state.events import NodesDown, NodesDrained
 from .core.state.job_state import JobState
 
@@ -62,7 +63,7 @@ async def watch_drained_nodes(job: JobState, report: Callable[[NodesDrained], No
             interval_s = min(2 * max(interval_s, INTERVAL_S), LONGEST_INTERVAL_S)
             continue
         drained = {node: text for node, text in drained.items() if node in nodes}
-        if drained != job.preventive.drained:
+        if drained != {node: doubt.text for node, doubt in job.nodes.of(Reason.SLURM_DRAINS).items()}:
             report(NodesDrained(drained))
         has_spares = job.roster.not_lost() > job.round.size
         interval_s = INTERVAL_S if has_spares else INTERVAL_WITHOUT_SPARES_S

@@ -487,7 +487,8 @@ def test_many_incidents_with_markup_and_control_characters_stay_text_on_one_scre
         past.entered(round, 0, 1, 2)
         past.entered(round, 0, agent="n1")
         past.trained(round, range(round + 1, round + 2))
-        past.failed(round, 1, step=round + 1, place="", message="[bold red]:smile: \x1b[2J" + "long " * 100)
+        message = "[bold red]:smile: \x1b[2J CUDA error: uncorrectable ECC error " + "long " * 100
+        past.failed(round, 1, step=round + 1, place="", message=message)
         past.gathered(round, 0, 1, 2)
         past.gathered(round, 0, agent="n1")
     model = past.model()
@@ -499,7 +500,7 @@ def test_many_incidents_with_markup_and_control_characters_stay_text_on_one_scre
     assert text.count(r"rank 1: [bold red]:smile: \x1b[2J") == 40
     assert "50 incidents, the last 40 shown" in text
     assert "nodes that failed repeatedly: n0 (50 times)" in text
-    assert f"perdure drain n0 --run-dir {tmp_path}" in text
+    assert "have the node checked, which failed 50 times" in text
 
 
 def test_the_commands_find_the_newest_job_and_status_exits_with_its_severity(tmp_path, monkeypatch, capsys):

@@ -73,7 +73,8 @@ def close_when_all_left(job: JobState) -> bool:
     stage_warm_up.confirm_failure(job)
     write_policy.check_rescue(job)
     standbys.check(job)
-    standing.note_cause(job, round.faults.attribute())
+    if round.faults.reports:  # a stop may have interrupted the round without any fault
+        standing.note_cause(job, round.faults.attribute())
     if job.stop.request is not None:
         resume_checks.note_corruption(job)
         return stopping.end(job)

@@ -28,6 +28,9 @@ class FailedImports:
     undecided: list[str] = field(default_factory=list[str])
     awaiting: set[str] = field(default_factory=set[str])
     """The nodes that have had that error in the current round, while it waits for the others."""
+    retries: int = 0
+    """How often the job has retried such an error in place, without progress since `retried_at`."""
+    retried_at: Progress | None = None
 
 
 class Exclusion(msgspec.Struct, frozen=True):

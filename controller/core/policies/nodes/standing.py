@@ -31,6 +31,8 @@ def note_cause(job: JobState, blame: RootCause) -> None:
 def review(job: JobState) -> bool:
     """End the doubts that the training has outlasted, and announce the nodes to avoid. Runs in every phase."""
     nodes = job.nodes
+    if job.phase is JobPhase.RELEASED:
+        return False  # it is not known yet whether the function has completed, or has only returned for a stop
     circumstances = job.completed, job.budget.reached, job.round.index, job.phase, job.roster.version
     if nodes.reviewed == (*circumstances, nodes.version):
         return False

@@ -9,7 +9,7 @@ from collections.abc import Collection, Iterable, Iterator, Sequence
 from ...state.doubts import Effect, Reason
 from ...state.job_state import JobState
 from ...state.nodes import Place
-from ...state.roster import LEAVING, SlotRecord, SlotStatus
+from ...state.roster import LEAVING, SlotRecord, SlotStatus, has_process
 from .segments import count_usable
 
 _Group = Sequence[SlotRecord]
@@ -98,7 +98,12 @@ def _pool(job: JobState, *, coming: bool) -> list[SlotRecord]:
     staying = [record for record in job.round.assignments.values() if record in remaining]
     # After a failover, all agents are away for a moment.
     spares = [record for record in hot_spares(job, coming=coming) if record.agent.attached or job.awaits_reconnection]
-    return staying + spares
+    return staying + [record for record in spares if not _is_stuck(job, record)]
+
+
+def _is_stuck(job: JobState, record: SlotRecord) -> bool:
+    """Whether the slot's process of an earlier round has yet to end, as when it is blocked in the driver."""
+    return job.roster.ending.get(record) == record.state.generation and has_process(record)
 
 
 # ---- the choice of the next round -----------------------------------------------------------------------------

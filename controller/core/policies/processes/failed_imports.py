@@ -1,4 +1,4 @@
-"""Leaves the nodes on which an import fails at an attempt's start, because they may lack a mount or a library.
+"""Leaves the nodes on which an import fails in the set-up, because they may lack a mount or a library.
 
 Rules:
 1. A mistake in the script fails on every node, but some report it first. So the job waits until all nodes have failed,
@@ -9,6 +9,7 @@ Rules:
    rarely fails on just one node, so a training whose ranks have all imported the script before needs a third node or
    a requeue to show that.
 4. An attempt that has trained first retries in place, as after a race for the cache of a model's remote code.
+5. An import after the set-up, as in an evaluation on rank 0, is an error like any other.
 
 An import at the top of a script may fail before the first round, which ends the process (`hold_death`), or in a round
 that runs the whole script, which is a fault (`leave_nodes_after_round`).
@@ -132,27 +133,36 @@ def decide(job: JobState) -> bool:
 
 
 def _failures_in_round(job: JobState) -> _Failures:
-    """Return the failed imports of a round before the attempt's first step, unless all of its nodes have had one."""
+    """Return the failed imports in the round's set-up, unless all of its nodes have had one."""
     round = job.round
     times = round.times
     ran_s = 0.0
     if times.fault is not None and times.runs_since is not None:
         ran_s = times.fault - times.runs_since
-    if job.budget.reached > 0 or ran_s >= FIRST_STEPS_S:  # a script that runs unmodified may report no steps
-        return {}
+    if ran_s >= FIRST_STEPS_S and not reached.has_worked(job):
+        return {}  # a script that runs unmodified may have trained without reporting a step
     failures: dict[str, Fault] = {}
     for report in round.faults.reports.values():
-        if is_import_error(report.fault):
+        if is_import_error(report.fault) and report.fault.step <= 0:
             failures.setdefault(round.assignments[report.rank].node, report.fault)
     return {} if len(failures) == len(round.ranks_on) else failures
+
+
+def _retries(job: JobState) -> int:
+    failed = job.failed_imports
+    return 0 if failed.retried_at is None or job.has_advanced(failed.retried_at) else failed.retries
 
 
 def _can_leave(job: JobState, nodes: Collection[str]) -> bool:
     """Whether the job goes on without these nodes of a round, with hot spares or after a requeue."""
     if not nodes or _has_followed_ranks(job, nodes):
         return False
-    # A job that has run for a while gets retries anyway, and a requeue after them.
-    return (reached.has_worked(job) and not job.budget.sound) or _have_spares(job, nodes, job.round.size)
+    has_trained = job.budget.reached > 0 or (job.budget.sound and job.round.index > 0)
+    if has_trained and not _retries(job):
+        return False
+    # A requeue costs more than a hot spare, so it follows one more retry.
+    may_requeue = reached.has_worked(job) and (not has_trained or _retries(job) > 1)
+    return may_requeue or _have_spares(job, nodes, job.round.size)
 
 
 def awaits_other_nodes(job: JobState) -> bool:
@@ -182,6 +192,8 @@ def leave_nodes_after_round(job: JobState, blame: RootCause) -> bool:
     if not _can_leave(job, failures):
         if not job.budget.sound and (not failures or _has_followed_ranks(job, failures)):
             suspect_nodes.clear_excluded(job, IMPORT_SYMPTOM)
+        job.failed_imports.retries = _retries(job) + 1
+        job.failed_imports.retried_at = job.progress
         return False
     _leave(job, failures, has_spares=_have_spares(job, failures, job.round.size))
     return True

@@ -11,7 +11,7 @@ from perdure.protocol.exit_codes import ExitCode
 from perdure.protocol.messages.controller_agent import SlotPhase, SlotState
 
 from ...harness import CoreHarness
-from ..failing_nodes import SETTINGS, excluded
+from ..failing_nodes import SETTINGS, excluded, fail_to_the_end, started
 
 ERROR = "ModuleNotFoundError: No module named 'our_model'"
 WORKED = AttemptCarryover(step=500)
@@ -167,7 +167,23 @@ def test_an_import_that_fails_once_after_the_attempt_has_trained_costs_only_a_re
     assert (core.seats, excluded(core), core.now < 1) == (slots_of("n0", "n1"), set(), True)
 
 
-def test_so_does_one_of_a_script_that_reports_no_steps():
+@pytest.mark.parametrize(("spares", "rounds", "code"), [(2, 2, 0), (1, 3, ExitCode.REQUEUE)])
+def test_after_its_retries_an_attempt_that_has_trained_leaves_the_nodes_too(spares, rounds, code):
+    core = CoreHarness((2,) * (3 + spares), msgspec.structs.replace(SETTINGS, active_world_size=6)).form()
+    core.report("n0/0", step=500)
+    for _ in range(rounds):
+        assert excluded(core) == set()
+        fail_in_round(core, "n1", "n2")
+    assert (core.state.code, excluded(core)) == (code, {"n1", "n2"})
+
+
+def test_an_import_in_an_evaluation_on_rank_0_costs_no_node_and_no_requeue():
+    core = started(spares=2)
+    fail_to_the_end(core, [0], error="ModuleNotFoundError", message=ERROR)
+    assert (core.ending[0], excluded(core)) == (ExitCode.NO_PROGRESS, set())
+
+
+def test_a_script_that_reports_no_steps_also_retries_in_place_once_it_has_run_for_a_while():
     core = job(spares=1).form()
     core.now += 70
     fail_in_round(core, "n1")
