@@ -89,6 +89,35 @@ def test_a_stop_is_called_off_until_its_checkpoint_is_stored_or_it_is_forced(lau
     assert ("lost_steps" in end["remarks"], end["safe_step"] > 0) == (is_forced, not is_forced)
 
 
+STOPS_ITSELF = """
+import subprocess, sys
+from trainer_kit import step_together
+
+@perdure.resilient
+def train(round):
+    for step in range(1, 10**6):
+        step_together(round, step)
+        round.ping(step)
+        if (step, round.rank) == (3, 0):
+            emit("asked", round, code=subprocess.call([Path(sys.executable).with_name("perdure"), "stop"]))
+        if round.checkpointer.due(step):
+            round.checkpointer.save(step, {"weight": torch.ones(2)})
+        if round.should_stop(step):
+            break
+
+train()
+"""
+
+
+def test_a_rank_that_waits_for_the_stop_command_still_saves_and_stops(launch, tmp_path):
+    job = launch(KIT + STOPS_ITSELF, nproc=2, save=tmp_path / "saves")
+    assert job.wait_end() == 143
+    assert [each.more["code"] for each in job.events("asked")] == [0]
+    end = json.loads((job.run_dir / "verdict.json").read_text())
+    assert end["safe_step"] >= 3
+    assert "lost_steps" not in end["remarks"]
+
+
 SAVED_TWICE = """
 @perdure.resilient
 def train(round):
