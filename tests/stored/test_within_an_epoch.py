@@ -17,8 +17,13 @@ OWN = "result: [-60.0, -262.0, -2.0] 12 78.0 step 2 high"
 @pytest.mark.fault
 @pytest.mark.parametrize(
     ("name", "step", "result"),
-    [("epoch-1", 6, UNDISTURBED), ("epoch-1-process", 2, "result: -15.0 5 True"), ("own-variables-1", 6, OWN)],
-    ids=["first", "process", "own_variables"],
+    [
+        ("epoch-1", 6, UNDISTURBED),
+        ("epoch-1-process", 2, "result: -15.0 5 True"),
+        ("own-variables-1", 6, OWN),
+        ("own-variables-2", 6, "result: -166430.0"),
+    ],
+    ids=["first", "process", "own_variables", "own_generators"],
 )
 def test_the_epoch_continues_exactly(launch, tmp_path, name, step, result):
     sample = Path(__file__).parent / name

@@ -48,6 +48,7 @@ from .resizing import (
 )
 from .seeking import Indices, SeekingLoader, is_torchdata_loader, iterates_like_dataloader, pickled_states
 from .shortcuts import Shortcut, WrapperPass, can_skip
+from .unheld_generators import as_before_restore
 
 _UNORDERED = "with in_order=False, it is not known which batches were used"
 _RACE = "several workers race to write {}, so whatever depends on that value is not exact: use at most one worker"
@@ -288,7 +289,7 @@ class EpochReader:
             skip_to_epoch(self._loader, at.epoch)
         if at.running or at.recording.reads:
             self._choose_adoption()
-            with self.parts.replaying():
+            with as_before_restore(), self.parts.replaying():
                 if not self._take_shortcut(saved_size):
                     self._reopen(saved_size)
             self.parts.find_generators()

@@ -3,6 +3,7 @@
 | What | Is saved | A resume | Module |
 |---|---|---|---|
 | A number | Once training has changed it | Assigns it | `numbers` |
+| The set-up's random generator | Once training has drawn from it | Sets its state | `generators` |
 | The set-up's object with a state dict | Once its tensors have changed | Loads its state dict | `built_objects` |
 | One that the loop creates, or a copy of the weights | Whole | Assigns it | `whole_objects` |
 | Data whose assignment a saved number guards | Whole | Assigns it | `whole_objects` |

@@ -3,7 +3,7 @@
 from collections.abc import Collection, Mapping
 from functools import partial
 from types import BuiltinFunctionType, FunctionType, ModuleType
-from typing import Any
+from typing import Any, NamedTuple
 
 from ....checkpoint_io.format.names import named
 from ....checkpoint_io.state.clocks import is_timer_start
@@ -17,16 +17,19 @@ from ...cpython.control_flow import ForStatement
 from ...rank.round import Round, scope_of
 from ...resume_check.lost_changes import LostChange
 from ..data.resizing import is_later_job, log_once, read_entry
+from ..data.unheld_generators import restored
 from ..job_requests import report_inexact_resumes, report_warning
 from ..state.doubts import refuse_lost_change
 from ..state.variable_records import Received
+from .generators import OwnGenerators, States
 from .holdings import PassedState, bytes_in, is_data, members_of
 from .numbers import OwnNumbers, Stored
 from .objects import Listing, Look, OwnObjects, entry_name
 from .scope import LoopScope, Path, label_of
 
 OWN = "perdure_own"
-FORMAT = 1
+FORMAT = 2
+"""Format 1 lacks the generators."""
 EARLY_SURVEYS = 3
 SURVEY_EVERY = 100
 """The boundaries of a round at which `Look.SURVEY` is due."""
@@ -34,8 +37,19 @@ CACHE_BYTES = 64 << 20
 """A larger cache is built again. A smaller one is saved, because it may be random, like a permutation."""
 _FIX = "Create it before the loop"
 
-Moment = tuple[Stored, list[Path]]
-"""The numbers at one moment, and the variables that have a whole object by then."""
+
+class _Moment(NamedTuple):
+    """The numbers and generators at one moment, and the variables that have a whole object by then."""
+
+    numbers: Stored
+    objects: list[Path]
+    generators: States = {}
+
+
+class _Record(NamedTuple):
+    numbers: Stored
+    generators: States
+    listing: Listing
 
 
 class OwnVariables(LateState):
@@ -54,6 +68,7 @@ class OwnVariables(LateState):
         changed = scope_of(round).kept.setdefault("changed variables", set[Path]())
         self.numbers = OwnNumbers(self._scope, values, state, changed)
         self._objects = OwnObjects(self._scope, values, state, self.numbers)
+        self._generators = OwnGenerators(values, state)
         self._untouched = {path: value for path, value in values.items() if _is_inert(value) and path not in changed}
         """Most variables are options or imports. One comparison is enough for those."""
         self._boundaries = 0
@@ -62,7 +77,7 @@ class OwnVariables(LateState):
         self._timers = set[Path]()
         """The holders that have had a clock's value."""
         self._sizes: dict[Path, tuple[object, int | None]] = {}
-        self._saved: tuple[Stored, Listing] | None = None
+        self._saved: _Record | None = None
 
     @property
     def names_of_one_job(self) -> set[str]:
@@ -81,9 +96,10 @@ class OwnVariables(LateState):
         """Note the present values."""
         self._look(Look.STEP)
 
-    def moment(self) -> Moment:
+    def moment(self) -> tuple[Any, ...]:
         self.read()
-        return self.numbers.stored(is_quick=False), list(self._objects.listing().whole)
+        objects = list(self._objects.listing().whole)
+        return tuple(_Moment(self.numbers.stored(is_quick=False), objects, self._generators.present))
 
     def read_at_boundary(self) -> None:
         self._boundaries += 1
@@ -107,6 +123,7 @@ class OwnVariables(LateState):
         for path in untouched.keys() & values.keys():
             del untouched[path]
         self.numbers.read(values, partial(self._is_saved_number, values))
+        self._generators.read(values)
         has_changed = self._objects.look(values, look)
         if has_changed:  # the numbers of its holder count from now on
             self.numbers.read(values, partial(self._is_saved_number, values))
@@ -157,9 +174,11 @@ class OwnVariables(LateState):
 
     def state_dict_beside(self, saved: object, *, is_quick: bool = False) -> dict[str, Any]:
         numbers: Stored = {}
+        generators: States = {}
         if not STATE_SEARCH.has_failed:  # they would be those of an earlier step
             numbers = self.numbers.stored(is_quick=is_quick)
-        return {self.RECORD: (FORMAT, numbers, *self._objects.listing())}
+            generators = self._generators.present
+        return {self.RECORD: (FORMAT, numbers, generators, *self._objects.listing())}
 
     def find_obstacle(self) -> str | None:
         if self._is_ahead_of_snapshot:
@@ -176,41 +195,49 @@ class OwnVariables(LateState):
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Do nothing, because the frame is written only after the restore."""
 
+    @property
+    def _is_new_rank(self) -> bool:
+        """Whether this rank has the record of another one, which may have other duties."""
+        resume = self._round.resume
+        return resume is not None and self._round.rank >= resume.world_size
+
     def expect(self) -> None:
         """Make `object_entries` those of the round's checkpoint. Raises StateMismatch."""
-        resume = self._round.resume
-        if resume is None:
+        if self._round.resume is None:
             return
         if self._saved is None:
             self._saved = _read_record()
-        _, listing = self._saved
+        self._generators.begin_restore()
+        listing = self._saved.listing
         absent = self._objects.expect(listing, self._scope.read())
-        is_new_rank = self._round.rank >= resume.world_size  # it has the record of a rank with other duties
-        if absent and not is_new_rank:
+        if absent and not self._is_new_rank:
             problem = f"training has changed {named(list(map(label_of, absent)))}, which the script no longer creates"
             refuse_lost_change(LostChange(problem, "To continue, create it under the same name before the loop"))
         self._refuse(listing.lost)
 
-    def return_to(self, moment: Moment) -> None:
-        """Assign the numbers of an earlier moment, and the restored objects whose variables had one by then.
+    def return_to(self, moment: tuple[Any, ...]) -> None:
+        """Return to the numbers and generators of a `moment`, and assign the restored objects that existed by then.
 
         An object that fails here may refer to a later one. `write` tries again.
         """
-        numbers, objects = moment
+        numbers, objects, generators = _Moment(*moment)
         if self._saved is not None:
-            _, listing = self._saved
+            listing = self._saved.listing
             built = [path for path, is_built in listing.whole.items() if is_built]
             self._objects.assign_whole(listing, [*objects, *built])
+            self._generators.write(generators, is_new_rank=self._is_new_rank)
         self._write_numbers(numbers)
 
     def write(self) -> None:
         """Assign all that the restore has read. Raises StateMismatch."""
         if self._saved is None:
             return
-        numbers, listing = self._saved
+        numbers, generators, listing = self._saved
         self._saved = None
         self._refuse(self._objects.assign_whole(listing, listing.whole))
         self._write_numbers(numbers)
+        earlier_states = self._generators.write(generators, is_new_rank=self._is_new_rank)
+        scope_of(self._round).enter_context(restored(earlier_states))
         if is_later_job():
             fix = "to apply a new value, assign it at the top of the loop's body"
             for line in listed(self.numbers.describe_overridden(numbers), fix):
@@ -231,14 +258,17 @@ def _is_inert(value: object) -> bool:
     return is_leaf(value) or is_a(value, ModuleType | FunctionType | BuiltinFunctionType | type)
 
 
-def _read_record() -> tuple[Stored, Listing]:
+def _read_record() -> _Record:
     """Checkpoints of 0.10.0 and earlier have none."""
     state = read_entry(OWN, Received()).state
     if not state:
-        return {}, Listing([], {}, {})
-    version, numbers, *listing = state[LateState.RECORD]
-    require_format("the record of the loop's own variables", version, FORMAT)
-    return numbers, Listing(*listing)
+        return _Record({}, {}, Listing([], {}, {}))
+    version, numbers, *rest = state[LateState.RECORD]
+    require_format("the record of the loop's own variables", version, FORMAT, 1)
+    if version == 1:
+        return _Record(numbers, {}, Listing(*rest))
+    generators, *listing = rest
+    return _Record(numbers, generators, Listing(*listing))
 
 
 def _describe_loss(path: Path, why: str) -> str:
