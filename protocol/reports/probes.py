@@ -14,8 +14,8 @@ BLOCKED_S = 2.0
 """A probe that has not returned after this time is blocked."""
 READ_BLOCKED_S = 10.0
 """A read or a page fault of a rank or its loader that has not returned after this time is blocked."""
-MAPPED_FILE = "a mapped file"
-"""Stands for the file of a page fault, whose name is not known."""
+UNKNOWN_FILE = "a rank's input"
+"""Stands for the name of a file that is not known, as for a page fault."""
 ANSWER_S = 5.0
 """How long the controller waits for the agents' answers to an inquiry."""
 STALL_LIMIT_S = 900.0

@@ -4,6 +4,9 @@ The probes of `directory_probes.py` reach only a file system's metadata server: 
 there. A failover of the data servers shows only in the reads that wait for them, so this module looks at those in
 /proc. A probe that read a file would ask one of hundreds of servers, or be answered from the page cache.
 
+Opening a file and asking for its size count as reading it. Lustre asks the data servers for the size, and FUSE lets an
+open wait for the file's pending reads.
+
 /proc does not give the address of a page fault, so any fault that lasts so long is taken for one in a mapped file.
 A node whose ranks finish steps is not examined.
 """
@@ -22,31 +25,38 @@ from ....protocol.blocking import run_abandonable
 from ....protocol.host.text import clean
 from ....protocol.messages.controller_agent import SlotPhase
 from ....protocol.names import Slot
-from ....protocol.reports.probes import MAPPED_FILE, READ_BLOCKED_S
+from ....protocol.reports.probes import READ_BLOCKED_S, UNKNOWN_FILE
 from ...shared.beat_page import W_STEP
 from ..context import AgentContext
 from ..processes.rank_process import RankProcess
 from ..processes.tree import PF_DYING, ProcessKey, descendants, list_processes_since
 
 INTERVAL_S = 2.5
-STAT_S = 1.0
-"""How long the query for the type of an open file may take."""
+QUERY_S = 1.0
+"""How long the query for the name and the type of a file may take."""
 
-_READS = {"x86_64": (0, 17, 19, 295, 327), "aarch64": (63, 67, 65, 69, 286)}.get(os.uname().machine, ())
-"""The numbers of the system calls read, pread64, readv, preadv and preadv2."""
+_MACHINE = os.uname().machine
+_READS = {"x86_64": (0, 17, 19, 295, 327, 5, 262), "aarch64": (63, 67, 65, 69, 286, 80, 79)}.get(_MACHINE, ())
+"""The numbers of the system calls read, pread64, readv, preadv, preadv2, fstat and newfstatat."""
+_OPENAT = {"x86_64": 257, "aarch64": 56}.get(_MACHINE)
 _NO_CALL = -1
+_UNINTERRUPTIBLE = ("D", "I")
+"""Most of Lustre's waits have the state I."""
+_PATH_MAX = 4096
 
 
 class Wait(NamedTuple):
-    """One read or page fault of a thread.
+    """One system call or page fault of a thread.
 
-    link: The open file's link in /proc; None for a page fault.
     identity: Differs for the thread's next read or fault, even if that has the same arguments.
+    link: For a read, the link of its file in /proc.
+    path_address: For an open, the address of its path in the thread's memory.
     """
 
     thread: Path
-    link: str | None
     identity: tuple[str, ...]
+    link: str | None = None
+    path_address: int | None = None
 
 
 def find_waits(ranks: Collection[ProcessKey]) -> set[Wait]:
@@ -70,20 +80,36 @@ def _threads_of(pids: Collection[int]) -> Iterator[Path]:
 def _wait_of(thread: Path) -> Wait | None:
     # The file has the call's number and its arguments, or -1 outside of a call, or the word "running".
     call = (thread / "syscall").read_text().split()
-    if call == ["running"] or int(call[0]) not in (*_READS, _NO_CALL):
+    if call == ["running"] or (number := int(call[0])) not in (*_READS, _OPENAT, _NO_CALL):
         return None
     link = None
-    if int(call[0]) != _NO_CALL:
+    if number in _READS:
         link = f"{thread}/fd/{int(call[1], 16)}"
         if not os.readlink(link).startswith("/"):  # a pipe or a socket
             return None
 
     fields = (thread / "stat").read_text(errors="replace").rpartition(")")[2].split()
     state, flags, minor_faults, major_faults = fields[0], int(fields[6]), fields[7], fields[9]
-    if state not in ("D", "S") or flags & PF_DYING:  # a stopped or dying thread is in no call either
+    if state not in ("S", *_UNINTERRUPTIBLE) or flags & PF_DYING:  # a stopped or dying thread is in no call either
         return None
-    # `io` counts the thread's finished reads.
-    return Wait(thread, link, (*call, minor_faults, major_faults, (thread / "io").read_text()))
+    finished_reads = (thread / "io").read_text()
+    identity = (*call, minor_faults, major_faults, finished_reads)
+    if number != _OPENAT:
+        return Wait(thread, identity, link=link)
+    if state in _UNINTERRUPTIBLE:  # unlike the wait for the other end of a named pipe
+        return Wait(thread, identity, path_address=int(call[2], 16))
+    return None
+
+
+def _file_of(wait: Wait) -> str | None:
+    """Return the file of a wait, unless it is a device, a terminal or a named pipe. A stall may block this."""
+    if wait.link is not None:
+        return os.readlink(wait.link) if stat.S_ISREG(os.stat(wait.link).st_mode) else None
+    if wait.path_address is None:
+        return UNKNOWN_FILE
+    with open(wait.thread / "mem", "rb", buffering=0) as memory:
+        path = os.fsdecode(os.pread(memory.fileno(), _PATH_MAX, wait.path_address).partition(b"\0")[0])
+    return None if path.startswith(("/dev/", "/proc/", "/sys/")) else path
 
 
 class ReadWatch:
@@ -91,7 +117,7 @@ class ReadWatch:
 
     def __init__(self) -> None:
         self._since: dict[Wait, float] = {}
-        self._stat_thread = trio.CapacityLimiter(1)
+        self._query_thread = trio.CapacityLimiter(1)
         """A thread that is blocked in the file system keeps this, so that no further ones pile up."""
 
     async def sample(self, ranks: Collection[ProcessKey], now: float) -> str | None:
@@ -99,18 +125,17 @@ class ReadWatch:
         waits = await run_abandonable(find_waits, ranks) if ranks else set[Wait]()
         self._since = {wait: self._since.get(wait, now) for wait in waits}
         blocked = [wait for wait, since in self._since.items() if now - since >= READ_BLOCKED_S]
-        for link in sorted(wait.link for wait in blocked if wait.link is not None):
-            with suppress(OSError):  # the file has just been closed
-                if await self._is_regular_file(link):
-                    return clean(os.readlink(link))
-        return MAPPED_FILE if any(wait.link is None for wait in blocked) else None
+        for wait in sorted(blocked, key=lambda wait: (wait.link is None, wait.path_address is None, wait.thread)):
+            with suppress(OSError):  # the wait has just ended
+                if (file := await self._query(wait)) is not None:
+                    return clean(file)
+        return None
 
-    async def _is_regular_file(self, link: str) -> bool:
-        """A thread may wait for a terminal or a named pipe forever. Only a file server can block this query."""
-        with trio.move_on_after(STAT_S):
-            status = await run_abandonable(os.stat, link, limiter=self._stat_thread)
-            return stat.S_ISREG(status.st_mode)
-        return True
+    async def _query(self, wait: Wait) -> str | None:
+        with trio.move_on_after(QUERY_S):
+            return await run_abandonable(_file_of, wait, limiter=self._query_thread)
+        # A file server has blocked the query too.
+        return UNKNOWN_FILE if wait.link is None else os.readlink(wait.link)
 
 
 async def watch_reads(context: AgentContext, processes: Mapping[Slot, RankProcess]) -> None:

@@ -20,7 +20,7 @@ from .....protocol.exit_codes import ExitCode
 from .....protocol.faults import FaultKind
 from .....protocol.host.text import lasting
 from .....protocol.log_events.blame import FileSystemEvent
-from .....protocol.reports.probes import ANSWER_S, STALL_LIMIT_S, ProbeReport, ProbeRequest
+from .....protocol.reports.probes import ANSWER_S, STALL_LIMIT_S, UNKNOWN_FILE, ProbeReport, ProbeRequest
 from ...state import wording
 from ...state.blame import HANGS, RootCause
 from ...state.file_systems import Stall
@@ -225,7 +225,7 @@ def _describe_probes(job: JobState, blocked: dict[str, ProbeReport]) -> str:
 
 
 def _describe_reads(readers: dict[str, ProbeReport]) -> str:
-    node = min(readers)
+    node = min(readers, key=lambda node: (readers[node].blocked_read == UNKNOWN_FILE, node))
     nodes = f"node {node}" if len(readers) == 1 else f"{len(readers)} nodes"
     return f"the file system of {readers[node].blocked_read}, whose reads are blocked on {nodes}"
 

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 import trio
 
-from perdure.protocol.reports.probes import MAPPED_FILE, READ_BLOCKED_S
+from perdure.protocol.reports.probes import READ_BLOCKED_S, UNKNOWN_FILE
 from perdure.worker_runtime.agent.directory_probes import probe
 from perdure.worker_runtime.agent.health.blocked_reads import ReadWatch, find_waits
 from perdure.worker_runtime.agent.processes.tree import read_entry
@@ -73,7 +73,19 @@ def test_a_stall_of_the_data_servers_escapes_the_probe_but_blocks_a_read(data_se
         data_servers.repair()
         wait_until(lambda: not find_waits(ranks), "the end of the read")
         assert sample(watch, ranks, READ_BLOCKED_S + 1) is None
-    assert file == (str(data_servers.corpus) if statement == READ else MAPPED_FILE)
+    assert file == (str(data_servers.corpus) if statement == READ else UNKNOWN_FILE)
+
+
+def test_an_open_that_waits_for_the_read_of_another_process_is_blocked_too(data_servers):
+    data_servers.stall()
+    watch = ReadWatch()
+    with rank_whose_worker_runs(READ, data_servers.corpus) as readers:
+        await_wait(readers)
+        with rank_whose_worker_runs(f"os.open({str(data_servers.corpus)!r}, os.O_RDONLY)", os.devnull) as ranks:
+            await_wait(ranks)
+            files = [sample(watch, ranks, now) for now in (0.0, READ_BLOCKED_S)]
+            data_servers.repair()
+    assert files == [None, str(data_servers.corpus)]
 
 
 @pytest.fixture
