@@ -78,20 +78,26 @@ def verify_save(directory: Location) -> Iterator[ReadProgress]:
     sidecars: list[Sidecar] = []
     digests: list[bytes] = []
     problems: list[str] = []
+    checksums = Checksums()
     for rank in range(manifest.world_size):
         try:
             sidecar, _, digest = read_sidecar(directory, rank)
-            sidecars.append(sidecar)
-            digests.append(digest)
         except (OSError, BadFormat) as error:
             problems.append(f"rank {rank}: {error}")
+            continue
+        digests.append(digest)
+        if manifest.version == 1:  # later formats are checked before the commit
+            checksums.add(sidecar)
+        # Only the first one's items are needed, and those of all ranks take gigabytes.
+        sidecars.append(sidecar.without_items() if sidecars else sidecar)
     problems += _verify_directory(directory, manifest, sidecars[:1])
     problems += _verify_bundle(directory, manifest)
     if not problems and checkpoint_digest(digests).hex() != manifest.digest:
         problems.append(f"the sidecars do not match {MANIFEST}")
     problems += verify_archives(directory)
     problems += _verify_belonging(sidecars, manifest)
-    problems += verify_replicas(sidecars)
+    if lost := checksums.lost():
+        problems.append(lost)
     total = sum(sidecar.nbytes for sidecar in sidecars)
     for problem in problems:
         yield ReadProgress(0, total, problem)

@@ -25,7 +25,7 @@ from ..format.pieces import as_chunk, parse_piece
 from ..format.sidecar import Item, Sidecar, digest_of
 from ..restore.locate import BadShard, ShardLocations, Shards, dtype_of
 from ..restore.plan import ChunkRead, RequiredTensor
-from ..restore.shard_reader import ShardReader
+from ..restore.shard_reader import ChunkId, ShardReader
 from ..state.boxes import Box, intersection
 from ..state.memory import view_of
 from ..state.values import NotData, NoValue, as_data
@@ -96,6 +96,8 @@ class VerifiedSource:
         self._shards = Shards(resume, self._where)
         self._values: dict[str, _WrittenItem] = {}
         self._chunks: dict[str, list[_WrittenItem]] = {}
+        self._verified: set[ChunkId] = set()
+        """Each batch needs a sliver of every shard, so only the first one that touches a chunk reads all of it."""
 
     def _sidecars(self) -> Iterator[Sidecar]:
         """Yield all sidecars without keeping them, because those of a large world may not fit in memory."""
@@ -218,7 +220,7 @@ class VerifiedSource:
 
     def _read(self, reads: dict[int, list[ChunkRead]]) -> None:
         try:
-            with closing(ShardReader()) as reader:
+            with closing(ShardReader(verified=self._verified)) as reader:
                 for rank, chunks in reads.items():
                     reader.read_chunks(self._shards.present[rank], chunks)
         except BadShard as error:

@@ -7,7 +7,7 @@ decoding detects a flipped bit.
 
 import hashlib
 from functools import partial
-from typing import Generic, TypeVar
+from typing import Generic, Self, TypeVar
 
 import msgspec
 from msgspec.structs import replace
@@ -136,6 +136,10 @@ class SidecarOf(msgspec.Struct, Generic[ItemT], frozen=True):
     @property
     def nbytes(self) -> int:
         return sum(file.size for file in self.files)
+
+    def without_items(self) -> Self:
+        """Return what describes the shard's files, which is small enough to keep for all ranks."""
+        return msgspec.structs.replace(self, items=(), held=(), writers=(), checks={}, structure=b"")
 
 
 class Sidecar(SidecarOf[Item], frozen=True):

@@ -14,15 +14,18 @@ pieces are assembled from the saved pieces that overlap them.
 """
 
 from collections.abc import Collection, Iterable, Mapping, Sequence
+from functools import cached_property
 from math import prod
 from operator import itemgetter
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import msgspec
+import numpy as np
 import torch
 from msgspec.structs import replace
 
 from ...protocol.checkpoints import SaveId
+from ...protocol.host.grouping import grouped
 from ...protocol.host.text import first_few
 from ..format.checksums import explain_loss
 from ..format.names import named
@@ -125,6 +128,30 @@ class _Offer(NamedTuple):
     misfits: dict[str, str]
 
 
+class _Pieces:
+    """The wanted pieces of one tensor. Megatron stacks all layers and experts in one, so there may be thousands."""
+
+    def __init__(self, needs: list[RequiredTensor]) -> None:
+        self._needs = needs
+        self.fitting: set[object] = set()
+        """The saved shapes and dtypes that are known to fit all of the pieces."""
+
+    @cached_property
+    def _bounds(self) -> tuple[Any, Any]:
+        """Where each piece begins and ends, by dimension."""
+        begins = np.array([need.box.offsets for need in self._needs]).T.copy()
+        return begins, begins + np.array([need.box.sizes for need in self._needs]).T
+
+    def concerned_by(self, item: Item) -> list[RequiredTensor]:
+        """Return the pieces that a saved chunk may fill, or all of them while it is unknown whether its form fits."""
+        if not self._needs or item.offsets is None or (item.shape, item.dtype) not in self.fitting:
+            return self._needs
+        overlaps = np.ones(len(self._needs), bool)
+        for begin, size, begins, ends in zip(item.offsets, item.sizes, *self._bounds, strict=True):
+            overlaps &= (begins < begin + size) & (ends > begin)
+        return [self._needs[number] for number in overlaps.nonzero()[0].tolist()]
+
+
 class Plan:
     """The reads from each shard that fill one rank's state."""
 
@@ -191,30 +218,29 @@ class Plan:
         self._per_rank = per_rank
         self._padding: list[torch.Tensor] = []
         """The parts of padded tensors that lie outside the saved shape."""
-        self._pieces: dict[str, list[RequiredTensor]] = {}
-        """The wanted pieces, by the key of the whole tensor."""
-        for need in self._needs.values():
-            if piece := parse_piece(need.fqn):
-                self._pieces.setdefault(piece[0], []).append(need)
+
+    @cached_property
+    def _pieces(self) -> dict[str, _Pieces]:
+        """The wanted tensors that other saved pieces may fill, by their key.
+
+        A tensor that this rank has saved itself is filled only from an item with exactly its name.
+        """
+        own = self._own if self._same_world else ()
+        needs = grouped((_key_of(fqn), need) for fqn, need in self._needs.items() if fqn not in own)
+        return {key: _Pieces(each) for key, each in needs.items()}
 
     def __contains__(self, name: object) -> bool:
         """Whether a saved item of this name may be read."""
-        return bool(self._wanting(str(name))) or str(name).startswith(ARRAYS)
+        name = str(name)
+        return name in self._needs or name in self._values or _key_of(name) in self._pieces or name.startswith(ARRAYS)
 
-    def _wanting(self, name: str) -> Sequence[RequiredTensor | None]:
-        """Return the tensors that the saved item of this name may fill, or `[None]` if it is a wanted value."""
-        need = self._needs.get(name)
-        piece = parse_piece(name)
-        if piece is None and name not in self._pieces:
-            return [need] if need is not None or name in self._values else []
-        key = piece[0] if piece else name
-        candidates = list(self._pieces.get(key, ()))
-        if key in self._needs:
-            candidates.append(self._needs[key])
-        if not self._same_world:
-            return candidates
-        # A tensor that this rank has saved itself is filled only from an item with exactly its name.
-        return [candidate for candidate in candidates if candidate is need or candidate.fqn not in self._own]
+    def _wanting(self, item: Item, pieces: _Pieces | None) -> Sequence[RequiredTensor | None]:
+        """Return the tensors that the saved item may fill, or `[None]` if it is a wanted value."""
+        need = self._needs.get(item.fqn)
+        needs = [] if pieces is None else pieces.concerned_by(_placed(item))
+        if need is not None and need not in needs:
+            return [*needs, need]
+        return needs or ([None] if item.fqn in self._values else [])
 
     @property
     def complete(self) -> bool:
@@ -239,7 +265,8 @@ class Plan:
         misfits: dict[str, str] = {}
         for item in sidecar.items:
             fqn = item.fqn
-            if not (needs := self._wanting(fqn)):
+            pieces = self._pieces.get(_key_of(fqn)) if self._pieces else None
+            if not (needs := self._wanting(item, pieces)):
                 self.unwanted.add(fqn)
                 continue
             digest = self._digest_of(item, sidecar)
@@ -254,6 +281,8 @@ class Plan:
                 elif wanted := _wanted_bytes(item, need):
                     items.append((item, need))
                     nbytes += wanted
+            if pieces is not None and len(needs) > 1 and fqn not in misfits:
+                pieces.fitting.add((item.shape, item.dtype))
         self._offers[sidecar.rank] = _Offer(items, nbytes, misfits)
 
     def _add_own(self, sidecar: Sidecar) -> None:
@@ -265,6 +294,7 @@ class Plan:
             self._left_out.discard(item.fqn)
             if item.is_per_rank:
                 self._own[item.fqn] = self._digest_of(item, sidecar)
+        vars(self).pop("_pieces", None)
 
     def _digest_of(self, item: Item, sidecar: Sidecar) -> bytes:
         """Return what identifies an item's data, including the large arrays of a value."""
@@ -417,6 +447,11 @@ class Plan:
     def _refuse(self, reasons: Iterable[str]) -> None:
         if found := list(reasons):
             raise StateMismatch(self._save, found)
+
+
+def _key_of(name: str) -> str:
+    """Return the name of the whole tensor to which a piece belongs. Any other name is its own key."""
+    return piece[0] if (piece := parse_piece(name)) else name
 
 
 def _placed(item: Item) -> Item:

@@ -46,6 +46,11 @@ _BUFFERS_AT_ONCE = 512
 _PIECE = 1 << 20
 """Bytes per system call."""
 _NO_BUFFER = memoryview(b"")
+_GAP = 4096
+"""Unwanted bytes up to this length, such as the framing between two tensors, are cheaper than another request."""
+
+ChunkId = tuple[str, int]
+"""A data file, and the offset of one of its chunks."""
 
 
 class Range(msgspec.Struct):
@@ -79,7 +84,9 @@ class Range(msgspec.Struct):
 class ShardReader:
     """A thread pool that reads all the shards that one rank needs."""
 
-    def __init__(self, threads: int | None = None) -> None:
+    def __init__(self, threads: int | None = None, *, verified: set[ChunkId] | None = None) -> None:
+        """verified: remembers the chunks that were verified. Of those, a later read takes only the wanted bytes."""
+        self._verified = verified
         self._threads = threads or min(4, len(os.sched_getaffinity(0)))
         self._pool = ThreadPoolExecutor(max(self._threads, TRANSFERS), "perdure-restore")
         self._lock = threading.Lock()
@@ -170,7 +177,14 @@ class ShardReader:
             jobs.clear()  # break the cycle job -> error -> this frame, which would keep the tensors alive
 
     def _chunk(self, chunk: "_Chunk", ended: threading.Event) -> None:
-        nbytes = chunk.file.read(chunk, self._progress, ended)
+        file = chunk.file
+        if self._verified is None or isinstance(file, _RemoteFile):
+            nbytes = file.read(chunk, self._progress, ended)
+        elif (str(file.path), chunk.begin) in self._verified:
+            nbytes = file.read_wanted(chunk, self._progress, ended)
+        else:
+            nbytes = file.read(chunk, self._progress, ended)
+            self._verified.add((str(file.path), chunk.begin))
         with self._lock:
             self.nbytes += nbytes
             complete = [(each, data) for each in chunk.buffered if (data := each.chunk_verified()) is not None]
@@ -212,6 +226,26 @@ class _File:
         if digest.intdigest() != self.digests[chunk.begin // CHUNK]:
             raise BadShard(f"{self.path}: bytes {chunk.begin} to {chunk.end} are corrupt: their digest differs")
         return chunk.end - chunk.begin
+
+    def read_wanted(self, chunk: "_Chunk", progress: ReadProgress, ended: threading.Event) -> int:
+        """Read only the wanted bytes of a chunk that is verified, and return their number. Raises BadShard, OSError."""
+        runs = [[chunk.ranges[0]]]
+        for each in chunk.ranges[1:]:
+            if each.at - runs[-1][-1].end > _GAP:
+                runs.append([])
+            runs[-1].append(each)
+        total = 0
+        for run in runs:
+            begin = max(run[0].at, chunk.begin)
+            end = min(run[-1].end, chunk.end)
+            if begin >= end:
+                continue
+            read_into = self.prepare_range(begin, end, ended)
+            for at, nbytes, buffers in _batches(begin, end, run):
+                self.fill(read_into, at, nbytes, buffers)
+                progress.add(nbytes)
+                total += nbytes
+        return total
 
     def prepare_range(self, begin: int, end: int, ended: threading.Event) -> ReadInto:
         """Like `OpenFile.prepare_range`, but wait for storage that is unavailable."""

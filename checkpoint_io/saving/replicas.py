@@ -10,6 +10,8 @@ The protocol for one save:
 2. The rank that completes the count becomes the planner. If some rank is late, the first rank that tires of waiting
    does. The planner assigns each distinct checksum to one member that holds it, and stores the result for each list.
 3. Each rank reads the result for its list. A late rank uses that result too, if another rank had the same list.
+   In a large job, a rank that shares nothing abstains from the round's later saves. With a distributed optimizer that
+   is every rank, and the planner would take seconds of its training thread's GIL at each checkpoint.
 4. A few saves later, each rank deletes its list and its result, and rank 0 deletes the other keys.
 
 Why this is safe: a rank leaves a tensor out only if the plan names another member with the same checksum, and that
@@ -51,7 +53,7 @@ KEPT_PLANS = 4
 MANY_LISTS = 64
 """Beyond this, a list that shares nothing gets no result, which only a late replica could use. With a distributed
 optimizer, each rank has such a list."""
-COMMON_KEYS = ("planned", "members", "count", "planners", "read")
+COMMON_KEYS = ("planned", "all", "members", "count", "planners", "read")
 """The keys of a save that belong to no list, in the order of their deletion."""
 
 Answer = Callable[[SaveId, tuple[int, ...]], None]
@@ -103,6 +105,7 @@ class ReplicaFinder:
         self.repeated: SaveId | None = None
         """A save that is written a second time. It gets new keys, because the first plan may no longer hold."""
         self._store: Any = None
+        self._shares_nothing = False
         self._last: SaveId | None = None
         """The last save for which this rank read a plan."""
         self._own_keys: deque[list[str]] = deque()
@@ -190,6 +193,8 @@ class ReplicaFinder:
         store = self._store
         save = hashed.save
         key = partial(self._key, save)
+        if self._shares_nothing:
+            hashed = Hashed(save, (), (), 0.0)
         data = msgspec.msgpack.encode((hashed.checksums, hashed.sizes))
         name = digest_of(data).hex()
         own_keys = [key(kind) for kind in COMMON_KEYS] if self._context.rank == 0 else []
@@ -216,6 +221,8 @@ class ReplicaFinder:
         plan = key("plan", name)
         # A rank with a list of its own may have no plan, and writes everything.
         writers = msgspec.msgpack.decode(store.get(plan), type=tuple[int, ...]) if store.check([plan]) else ()
+        # A late rank has no plan either, and may well share its tensors.
+        self._shares_nothing = not writers and store.check([key("all")])
         store.add(key("read"), 1)
         self._last = save
         return writers
@@ -230,6 +237,7 @@ class ReplicaFinder:
         members: dict[str, list[int]] = {}
         with suppress(ForgedValue):  # without a plan, every rank writes everything
             entries = b""
+            has_all_ranks = store.add(key("count"), 0) == self._context.world_size
             if store.check([key("members")]):  # missing if all ranks so far abstain, and `get` would block
                 entries = store.get(key("members"))
             for entry in entries.decode().split():
@@ -242,6 +250,8 @@ class ReplicaFinder:
                 lists = _with_shared_tensors(lists, members)
             for name, writers in assign(lists, members).items():
                 store.set(key("plan", name), msgspec.msgpack.encode(writers))
+            if has_all_ranks:
+                store.set(key("all"), "1")
         store.set(key("planned"), str(sum(map(len, members.values()))))
 
     def _delete_later(self, keys: list[str]) -> None:

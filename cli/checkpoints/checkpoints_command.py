@@ -255,7 +255,7 @@ def do_list(args: argparse.Namespace, directories: TierDirectories) -> ExitCode:
     only_listed: list[Row] = []
     if directories.save is not None and args.step is None:
         only_listed = [*standby_rows(directories.save), *implied_rows(directories.save, directories.local)]
-    show(select_rows(directories, args.step), args, directories, only_listed)
+    show(select_rows(directories, args.step, trusts_large=args.step is None), args, directories, only_listed)
     return ExitCode.COMPLETED
 
 
@@ -453,8 +453,8 @@ def stop(number: int, _frame: FrameType | None) -> NoReturn:
     raise Stopped(number)
 
 
-def select_rows(directories: TierDirectories, step: int | None) -> list[Row]:
-    rows = read_rows(directories.save, directories.local)
+def select_rows(directories: TierDirectories, step: int | None, *, trusts_large: bool = False) -> list[Row]:
+    rows = read_rows(directories.save, directories.local, trusts_large=trusts_large)
     if step is None:
         return rows
     if found := [row for row in rows if row.step == step]:

@@ -23,7 +23,7 @@ from ...checkpoint_io.format.shards import read_manifest
 from ...checkpoint_io.format.sidecar import BadFormat
 from ...checkpoint_io.storage.commits.found import FoundKind, FoundSave, age_s
 from ...checkpoint_io.storage.commits.rename.untracked import scan_untracked
-from ...checkpoint_io.storage.commits.stores import checkpoint_at
+from ...checkpoint_io.storage.commits.stores import checkpoint_at, checkpoint_store
 from ...checkpoint_io.storage.location import Location, storage
 from ...protocol.checkpoints import SaveId, Tier
 from ...protocol.divergence import Divergence, last_good_step
@@ -127,13 +127,20 @@ class Row(msgspec.Struct, kw_only=True):
 
 # ---- scanning -------------------------------------------------------------------------------------------------
 
+CHECKED_RANKS = 128
+"""Listing checks the files of a checkpoint with up to this many ranks. Those of 8,192 ranks would take 20 s each."""
 
-def read_rows(save: Location | None, local: Path | None) -> list[Row]:
+
+def read_rows(save: Location | None, local: Path | None, *, trusts_large: bool = False) -> list[Row]:
     """Return the checkpoints in the durable directory `save` and the local directory `local`, oldest step first.
 
     A tier whose directory is None is skipped. Raises OSError if a directory cannot be read.
+    trusts_large: the manifest vouches for the shards of a durable checkpoint with more than CHECKED_RANKS ranks.
     """
-    durable = [] if save is None else [durable_row(found) for found in scan_durable(save) if found.step >= 0]
+    durable: list[Row] = []
+    if save is not None:
+        founds = _scan_trusting_large(save) if trusts_large else scan_durable(save)
+        durable = [durable_row(found) for found in founds if found.step >= 0]
     own = [] if local is None else local_rows(local)
     if save is not None:
         try:
@@ -141,6 +148,16 @@ def read_rows(save: Location | None, local: Path | None) -> list[Row]:
         except BadFormat as error:  # the checkpoints can still be listed
             print_note("checkpoints", str(error))
     return sorted([*durable, *own], key=lambda row: (row.step, row.tier.value, row.save or SaveId(0, 0, 0)))
+
+
+def _scan_trusting_large(save: Location) -> list[FoundSave]:
+    store = checkpoint_store(save)
+    founds = store.scan(reads_shards=False)
+    large = {found.step for found in founds if found.world_size > CHECKED_RANKS}
+    if not large:
+        return store.scan()
+    small = {found.step for found in founds} - large
+    return [found for found in founds if found.step in large] + store.scan(small)
 
 
 def standby_rows(save: Location) -> list[Row]:

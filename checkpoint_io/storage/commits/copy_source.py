@@ -51,11 +51,12 @@ class CopySource:
         self.directory = directory
         try:
             self.manifest = read_manifest(self.directory)
-            shards = list(read_all(self.directory, self.manifest.save, self.manifest.world_size))
+            shards = read_all(self.directory, self.manifest.save, self.manifest.world_size)
+            found = [(shard.sidecar.without_items(), shard.digest) for shard in shards]
         except (BadFormat, OSError) as error:
             raise CopyError(f"{self.directory} is not a valid checkpoint: {error}") from error
-        self.sidecars = [shard.sidecar for shard in shards]
-        self.digests = [shard.digest for shard in shards]
+        self.sidecars = [sidecar for sidecar, _ in found]
+        self.digests = [digest for _, digest in found]
 
     def data_files(self, progress: Progress) -> Iterator[DataFileCopy]:
         for sidecar in self.sidecars:

@@ -5,6 +5,7 @@ from collections.abc import Mapping
 import pytest
 import torch
 
+from perdure.checkpoint_io.format.pieces import PiecePlace, piece_name
 from perdure.checkpoint_io.format.sidecar import VERSION, Item, Sidecar
 from perdure.checkpoint_io.restore.plan import Plan, StateMismatch
 from perdure.checkpoint_io.state.boxes import Box
@@ -105,3 +106,39 @@ def test_unsaved_names_are_a_mismatch_or_are_skipped() -> None:
     assert plan.chunks[0][0].parts == [Box((0, 0), (11, WIDTH))]
     with pytest.raises(StateMismatch, match="the checkpoint lacks some elements of 'w'"):
         plan.conclude()
+
+
+def experts(first: int, count: int, rows: int) -> dict[str, PiecePlace]:
+    """Return `count` pieces of one stacked tensor, from row `first` on."""
+    places = (PiecePlace((first + rows * n, 0), (rows, WIDTH), (1200, WIDTH)) for n in range(count))
+    return {piece_name("experts", place): place for place in places}
+
+
+def sidecar_of_pieces(rank: int, pieces: Mapping[str, PiecePlace], dtype: str = "float32") -> Sidecar:
+    items = [
+        Item(name, (name,), place.sizes, (0, 0), place.sizes, dtype, 0, 0, 0, 1, 0, place.sizes[0] * WIDTH * 4)
+        for name, place in pieces.items()
+    ]
+    return Sidecar(VERSION, SAVE, rank, 2, tuple(items), ())
+
+
+@pytest.mark.parametrize(("rows", "same_world"), [(2, True), (3, True), (3, False)])
+def test_a_saved_piece_is_compared_only_with_the_pieces_that_it_overlaps(rows, same_world, monkeypatch) -> None:
+    compared = []
+    misfit = Plan._misfit
+    monkeypatch.setattr(Plan, "_misfit", lambda *arguments: compared.append(1) or misfit(*arguments))
+    wanted = experts(0, 600 // rows, rows)
+    plan = Plan(SAVE, {name: torch.zeros(rows, WIDTH) for name in wanted}, (), same_world=same_world)
+    for rank in range(2):
+        plan.add(sidecar_of_pieces(rank, experts(600 * rank, 300, 2)))
+    plan.choose(range(2))
+    assert plan.complete
+    assert len(compared) < 3 * 300
+
+
+def test_a_piece_of_another_dtype_is_refused_after_others_have_fitted() -> None:
+    plan = Plan(SAVE, {name: torch.zeros(3, WIDTH) for name in experts(0, 4, 3)}, (), same_world=False)
+    plan.add(sidecar_of_pieces(0, experts(0, 3, 2)))
+    plan.add(sidecar_of_pieces(1, experts(6, 3, 2), "complex64"))
+    with pytest.raises(StateMismatch, match="would lose data"):
+        plan.choose(range(2))

@@ -97,6 +97,26 @@ def test_late_ranks_delay_no_other_rank_and_reuse_the_plan(world):
     assert third.compare("ac").answer() == (), "no member had its list"
 
 
+def test_in_a_large_job_a_rank_that_shares_nothing_abstains_from_later_saves(world, server, monkeypatch):
+    monkeypatch.setattr(replicas, "MANY_LISTS", 0)
+    ranks = world(3)
+    for step in (1, 2):
+        for rank, tensors in zip(ranks, ["ab", "ac", "de"], strict=True):
+            rank.compare(tensors, step)
+        first, second, third = (rank.answer() for rank in ranks)
+        assert (first[0], third) == (second[0], ())
+    members = PrefixStore("round", server).get(ranks[0].finder._key(SaveId(2, 7, 0), "members"))
+    assert sorted(entry.partition(":")[0] for entry in members.decode().split()) == ["0", "1"]
+
+
+def test_a_rank_that_was_late_once_shares_again(world, monkeypatch):
+    monkeypatch.setattr(replicas, "MANY_LISTS", 0)
+    first, second = world(2)
+    assert first.compare("a", wait_s=0.05).answer() == second.compare("a").answer() == ()
+    first.compare("a", step=2)
+    assert second.compare("a", step=2).answer() == first.answer() != ()
+
+
 def test_a_rank_without_shareable_tensors_is_not_waited_for(world):
     first, second = world(2)
     first.compare("a", wait_s=10 * DEADLINE_S)

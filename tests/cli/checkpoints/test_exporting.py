@@ -15,6 +15,7 @@ from perdure import checkpoint_io
 from perdure.checkpoint_io.api import drop_in
 from perdure.checkpoint_io.export import model_files
 from perdure.checkpoint_io.format.marks import mark_bad
+from perdure.checkpoint_io.restore.read_watch import ReadProgress
 
 from ...checkpoint_io.ranks import run_ranks
 from ...checkpoint_io.sample_checkpoints import flip_bit
@@ -220,3 +221,13 @@ def test_memory_stays_within_a_shard_even_for_a_larger_tensor(memory):
 def test_small_tensors_of_format_1_are_compared_although_they_have_no_checksums(export):
     found = export(STORED / "checkpoints" / "format1-sharded")
     torch.testing.assert_close(found, {"weight": torch.full((1, 2), 0.999), "bias": torch.full((1,), 0.999)})
+
+
+def test_small_files_read_the_checkpoint_at_most_twice(export, tmp_path, monkeypatch):
+    weights = {f"w{number}": torch.randn(64, 1024) for number in range(24)}
+    checkpoint_io.save({"model": weights}, checkpoint_id=tmp_path / "iter_0000000")
+    drop_in.close()
+    counts = []
+    monkeypatch.setattr(ReadProgress, "add", lambda _, nbytes: counts.append(nbytes))
+    assert_same(export(tmp_path / "iter_0000000", "--max-shard-size", "1MB"), weights)
+    assert 1 < sum(counts) / sum(each.nbytes for each in weights.values()) <= 2

@@ -6,6 +6,7 @@ import pytest
 
 from perdure.checkpoint_io.format.marks import EXTRA
 from perdure.checkpoint_io.format.names import data_name
+from perdure.cli.checkpoints import listing
 
 from ...checkpoint_io.sample_checkpoints import flip_bit
 from ...mentions import Mentions
@@ -34,6 +35,16 @@ def test_a_standby_gets_no_line_of_json(tmp_path, standby, capsys):
     (line,) = objects(capsys, "--save", tmp_path)
     assert line["step"] == 5
     assert [(each["step"], each["folders"]) for each in line["standbys"]] == [(7, [str(standby)])]
+
+
+def test_only_the_list_of_all_steps_trusts_the_manifest_of_a_large_checkpoint(tmp_path, capsys, monkeypatch):
+    monkeypatch.setattr(listing, "CHECKED_RANKS", 0)
+    older = published(tmp_path, 5)
+    (published(tmp_path, 6) / data_name(0, 0)).unlink()
+    assert [line["complete"] for line in objects(capsys, "--save", tmp_path)] == [True, True]
+    assert [line["complete"] for line in objects(capsys, "list", "--save", tmp_path, "--step", 6)] == [False]
+    call(capsys, "prune", "--save", tmp_path, "--keep", 1, "--yes")
+    assert older.exists()
 
 
 def test_no_other_action_selects_a_standby(tmp_path, standby, capsys):
