@@ -14,6 +14,7 @@ class Topic(StrEnum):
     DIVERGED = "diverged"
     REJECTED_RESULTS = "rejected_results"
     DROPPED_STATE = "dropped_state"
+    EARLIER_MODEL = "earlier_model"
     SWITCHED_OFF = "switched_off"
     ONLY_LOCAL = "only_local"
     LOST_STEPS = "lost_steps"

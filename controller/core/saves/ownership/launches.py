@@ -4,6 +4,7 @@ Other arguments alone prove nothing, because users extend a training. So they ar
 value and the launch also has no step to run, it may be the next fold of a cross-validation, which would report the
 first fold's model. Only the ranks know whether a step is left, and can stop the script before it reports anything. So
 they get the names of those options, and refuse the launch (`worker_runtime/training/finished_training.py`).
+An option that is only added or left out may be `--evaluate`, so that gets a warning.
 """
 
 from .....protocol.arguments import changed_names, with_other_values
@@ -12,7 +13,9 @@ from .....protocol.config.given_sections import DEFAULT_LIMITS
 from .....protocol.control.script_requests import TrainingPhase
 from .....protocol.exit_codes import ExitCode
 from .....protocol.log_events.checkpoints import TrainingEvent
+from .....protocol.remarks import Topic
 from .....protocol.training import TrainingRecord
+from ...state import wording
 from ...state.job_state import JobState
 from ..tracking import extras
 
@@ -50,6 +53,10 @@ def on_phase(job: JobState, event: TrainingPhase) -> None:
         extras.adopt_last_step(job, function, event.step)
     if event.is_finished and event.step == first_step:
         script.idle_functions.add(function)
+    if _has_earlier_model(job):
+        _warn_of_earlier_model(job)
+    else:
+        job.training.remarks.pop(Topic.EARLIER_MODEL, None)
 
 
 def _note_setup(job: JobState) -> None:
@@ -87,6 +94,24 @@ def other_options(job: JobState) -> tuple[str, ...]:
     if record.begun_function > job.completed:  # it has failed before its first checkpoint, or saves none
         return ()
     return tuple(with_other_values(record.arguments, job.training.arguments))
+
+
+def _has_earlier_model(job: JobState) -> bool:
+    """Whether all trainings so far have only restored what a launch with other arguments has finished."""
+    script = job.script
+    if job.settings.ckpt_step is not None:
+        return False  # the user has asked for that model
+    is_idle = script.idle_functions.issuperset(script.first_steps)
+    return is_idle and script.phase.step > 0 and bool(script.changed_arguments)
+
+
+def _warn_of_earlier_model(job: JobState) -> None:
+    names = wording.listing(job.script.changed_arguments)
+    remark = f"the script has the earlier training's model, which was trained with other arguments ({names})"
+    job.training.remarks[Topic.EARLIER_MODEL] = remark
+    cause = f"no step is left after step {job.script.phase.step}"
+    fix = "if this launch is a new experiment, give it its own --save"
+    job.log(TrainingEvent(f"{cause}, so {remark}; {fix}", level="warning"))
 
 
 def has_run_no_step(job: JobState) -> bool:

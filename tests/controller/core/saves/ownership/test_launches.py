@@ -29,12 +29,19 @@ def test_the_ranks_get_the_options_with_other_values(trained):
         trained = core.record
 
 
-def test_equal_added_missing_and_unknown_options_are_no_obstacle(trained):
-    for stored, arguments in ((trained, "--lr 1 --fold 0"), (trained, "--lr 1 --evaluate"), (FINISHED, "--fold 1")):
+def test_equal_and_unknown_options_are_no_obstacle(trained):
+    for stored, arguments in ((trained, "--lr 1 --fold 0"), (FINISHED, "--fold 1")):
         core = launched(stored, arguments, 20, 20)
         assert core.order("n0").other_options == ()
         assert core.complete().ending == (0, Mentions("no step ran"))
         assert (core.warnings, core.finished.remarks) == ([], {})
+
+
+def test_added_and_missing_options_are_no_obstacle_but_get_a_warning(trained):
+    core = launched(trained, "--lr 1 --evaluate", 20, 20)
+    assert core.order("n0").other_options == ()
+    assert core.complete().ending == (0, Mentions("no step ran"))
+    assert core.finished.remarks == {"earlier_model": Mentions("--evaluate", "--fold")}
 
 
 def test_a_launch_that_trains_takes_over_the_record(trained):
