@@ -135,7 +135,7 @@ def describe_incidents(setbacks: Sequence[IncidentCost], run_dir: str) -> tuple[
 def _advice_for_node(node: str, count: int, run_dir: str, *, is_bad: bool) -> tuple[Remedy, str]:
     """Return the advice for a node that has caused several incidents. is_bad: the controller has blamed it too."""
     if not is_bad:
-        return Remedy.INVESTIGATE, f"have the node checked, which failed {count} times"
+        return Remedy.CHECK_NODE, f"have the node checked, which failed {count} times"
     node = shell_word(node)
     how = f"perdure drain {node} --run-dir {run_dir}" if run_dir else f"pass --exclude={node} to sbatch"
     return Remedy.DRAIN_NODE, f"drain the node, which failed {count} times: {how}"

@@ -5,14 +5,22 @@ import re
 import subprocess
 
 import pytest
+from msgspec.structs import replace
 
+from perdure.cli import job_list
 from perdure.cli.control import live_job
 from perdure.cli.main import main
 from perdure.controller.core.job import Job
 from perdure.controller.core.state.events import Opened
+from perdure.controller.history.reader import HistoryReader
+from perdure.controller.history.recorder import HistoryRecorder
 from perdure.controller.journal.run_directory import RunDirectory
+from perdure.controller.model.build import build_model
+from perdure.protocol.faults import DeviceError, FaultKind
 from perdure.protocol.settings import Settings
 
+from ..controller.core.harness import CoreHarness
+from ..controller.core.policies.failing_nodes import SETTINGS, started
 from ..controller.synthetic_history import Past, running
 from ..tree import tracked
 
@@ -46,7 +54,7 @@ def failing_twice_on_n0(path):
         past.entered(round, 0, 1, 2)
         past.entered(round, 0, agent="n1")
         if round < 2:
-            past.failed(round, 1, place="")
+            past.failed(round, 1, place="", kind=FaultKind.HEALTH_CHECK)
             past.gathered(round, 0, 1, 2)
             past.gathered(round, 0, agent="n1")
     past.read()
@@ -89,3 +97,44 @@ def test_no_message_of_the_core_recommends_a_command_without_its_job():
     message = re.compile(r'^[^"#]*"(?!"")[^"]*`perdure (stop|drain|reload|grow|status|inspect|report|checkpoints)')
     lines = (line for path in tracked("controller/core", suffix=".py") for line in path.read_text().splitlines())
     assert [line for line in lines if message.match(line)] == []
+
+
+def write_history(core, path):
+    past = Past(path)
+    past.recorder = HistoryRecorder(past.job)
+    past.now = 0.0
+    for at, event in core.journal:
+        past.write(event, at - past.now)
+
+
+def test_jobs_lists_a_node_whose_gpu_fails_now_and_then(tmp_path):
+    core = started()
+    text = "RuntimeError: CUDA error: unspecified launch failure"
+    for step in (10, 20, 30):
+        core.report("n0/0", step=step)
+        core.fault(core.seats[2], step=step, error="RuntimeError", message=text, device_error=DeviceError.POSSIBLE)
+        core.settle()
+    core.stop_at_once(75, "the time limit")
+    write_history(core, tmp_path)
+    model = build_model(HistoryReader(tmp_path).read(), 0.0)
+    assert job_list._faults_by_node(model, tmp_path) == {"host1": 3}
+
+
+def test_a_node_that_was_lost_and_has_trained_since_is_not_to_be_drained(tmp_path, capsys):
+    core = CoreHarness((2, 2, 2), replace(SETTINGS, min_world_size=4))
+    core.nodes = {name: name for name in core.nodes}
+    core.form()
+    core.report("n0/0", step=5)
+    core.silent("n1")
+    core.settle()
+    core.attach("n1")
+    core.gate("n1/0", "n1/1")
+    core.report("n0/0", step=50)
+    core.silent("n2")
+    core.settle()
+    assert "n1/0" in core.seats
+    core.report("n0/0", step=5000)
+    write_history(core, tmp_path)
+    main(["inspect", str(tmp_path)])
+    out = capsys.readouterr().out
+    assert "perdure drain" not in out

@@ -157,12 +157,15 @@ def _call_off(job: JobState, tentative: TentativeRestart, why: str) -> bool:
     for name in job.stop.stoppers:
         job.answer(Answer(name, text))
     job.log(CalledOffEvent(f"{job.stop.planned}: {text}", level="error"))
+    leaving, job.nodes.leaving = job.nodes.leaving, {}
     for reason, record in tentative.doubts:
         # An eviction cannot be taken back.
         if reason is not Reason.DRAINED or not record.agent.evicted:
             job.take_back(reason, record)
-        # Otherwise the next search for stragglers would plan the same restart again.
-        if reason is Reason.STRAGGLER and record.rank is not None and job.swapped.pop(record.rank, None):
+    # Otherwise the next search for stragglers would plan the same restart again.
+    for record in leaving:
+        if record.rank is not None and job.swapped.get(record.rank) == record.slot:
+            del job.swapped[record.rank]
             job.round.stragglers.staying.add(record.rank)
     if job.stop.move is not None:
         job.preventive.called_off += 1

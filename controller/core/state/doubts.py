@@ -50,7 +50,7 @@ class Reason(Enum):
     """Each row has its effect, its end, its meaning for a requeue, and the words that follow the node's name."""
 
     # ---- The node cannot train. ----
-    LOST = Effect.NONE, Until.TAKEN_BACK, Avoid.YES, "was lost"
+    LOST = Effect.NONE, Until.TRAINED_THERE, Avoid.YES, "was lost"
     BROKEN_GPU = Effect.EMPTIED, Until.TAKEN_BACK, Avoid.ALWAYS, "has a broken GPU"
     # `node_health_command` fails, the node's mount hangs through a restart, or a process is stuck in the driver.
     DEFECT = Effect.EMPTIED, Until.TAKEN_BACK, Avoid.YES, "has a defect"
@@ -64,9 +64,9 @@ class Reason(Enum):
     # ---- A round on the node will probably fail, or store nothing. ----
     SUSPECT_GPU = Effect.LAST_SPARE, Until.TAKEN_BACK, Avoid.NO, "has a failing GPU that a slot may use"
     FAILING_GPU = Effect.GIVES_WAY, Until.TAKEN_BACK, Avoid.ALWAYS, "has a failing GPU"
-    DEAD_PORT = Effect.GIVES_WAY, Until.TAKEN_BACK, Avoid.YES, "has a network port that has failed and is still down"
     # A switch takes many ports down at once, and the training may not use the port at all. So this moves no rank.
     PORT_DOWN = Effect.LAST_SPARE, Until.TAKEN_BACK, Avoid.NO, "has a network port that is down"
+    DEAD_PORT = Effect.GIVES_WAY, Until.TAKEN_BACK, Avoid.YES, "has a network port that has failed and is still down"
     FAILED_WRITE_TEST = Effect.LAST_SPARE, Until.TAKEN_BACK, Avoid.NO, "has not passed a test write"
     UNWRITABLE = Effect.GIVES_WAY, Until.TAKEN_BACK, Avoid.YES, "cannot save checkpoints, although other nodes can"
 

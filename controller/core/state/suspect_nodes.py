@@ -33,12 +33,12 @@ class FailedImports:
     retried_at: Progress | None = None
 
 
-class Exclusion(msgspec.Struct, frozen=True):
+class Exclusion(msgspec.Struct, frozen=True, omit_defaults=True):
     """The exclusion of a node or of some of its slots, until the job's progress confirms it.
 
     ranks: the ranks that have left the slots.
     symptom, failures: as in the `NodeStreak` that has led to the exclusion.
-    reached: progress since this mark confirms the exclusion.
+    reached, round: the parts of `since`.
     is_refuted: the failure has recurred without the node.
     """
 
@@ -47,8 +47,14 @@ class Exclusion(msgspec.Struct, frozen=True):
     ranks: tuple[int, ...]
     symptom: str
     failures: int
-    reached: Progress
+    reached: tuple[int, int]
     is_refuted: bool = False
+    round: int = NO_ROUND
+
+    @property
+    def since(self) -> Progress:
+        """Progress since this mark confirms the exclusion."""
+        return Progress(*self.reached, self.round)
 
     def for_next_attempt(self) -> "Exclusion":
-        return replace(self, reached=replace(self.reached, round=NO_ROUND))
+        return replace(self, round=NO_ROUND)

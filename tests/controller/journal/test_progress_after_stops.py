@@ -8,7 +8,6 @@ import pytest
 from msgspec.structs import replace
 
 from perdure.controller.core.state.budget import LONG_ROUND_S
-from perdure.controller.core.state.progress import Progress
 from perdure.controller.core.state.retries import AttemptCarryover
 from perdure.controller.core.state.suspect_nodes import Exclusion
 from perdure.controller.journal.counts import encode_counts, past_of
@@ -147,7 +146,7 @@ def test_steps_after_a_stop_are_progress(attempts, how, function):
 
 @pytest.mark.parametrize("how", STOPS)
 def test_a_stop_without_a_new_step_keeps_all_counts(attempts, how):
-    exclusion = Exclusion("n9", ("n9/0",), (0,), "an error", 2, Progress(0, 101))
+    exclusion = Exclusion("n9", ("n9/0",), (0,), "an error", 2, (0, 101))
     attempts.past = before = AttemptCarryover(retries=2, step=100, carried_restarts=3, exclusions=(exclusion,))
     attempts.stop(how, 100)
     assert attempts.past == before

@@ -4,6 +4,7 @@ import pytest
 
 from perdure.controller.history.records import AttemptEnded
 from perdure.controller.model.build import build_model
+from perdure.controller.model.types import Remedy
 from perdure.protocol.faults import ErrorOrigin, Fault, FaultKind
 from perdure.protocol.messages.controller_agent import SlotPhase
 from perdure.protocol.names import Slot
@@ -53,7 +54,7 @@ def test_only_faults_that_the_node_can_have_caused_count_against_it(tmp_path, fa
     model = model_of(tmp_path, faults)
     assert [incident.action.startswith("have the node checked") for incident in model.incidents] == checks
     assert model.repeated_nodes == repeated
-    assert not any(incident.remedy.blames_node for incident in model.incidents), "the controller has blamed no node"
+    assert Remedy.DRAIN_NODE not in [each.remedy for each in model.incidents], "the controller has blamed no node"
 
 
 @pytest.mark.parametrize(

@@ -36,7 +36,7 @@ def review(job: JobState) -> bool:
     circumstances = job.completed, job.budget.reached, job.round.index, job.phase, job.roster.version
     if nodes.reviewed == (*circumstances, nodes.version):
         return False
-    job.retries.exclusions = [each for each in job.retries.exclusions if not job.has_advanced(each.reached)]
+    job.retries.exclusions = [each for each in job.retries.exclusions if not job.has_advanced(each.since)]
     for reason in nodes.reasons():
         if reason.until is Until.TAKEN_BACK:
             continue

@@ -25,8 +25,8 @@ from ...state.script_errors import is_bug, is_own_error, lacks_memory, may_come_
 from ...state.suspect_nodes import Exclusion, NodeStreak
 from ..placement import spares
 
-EXCLUSIONS_KEPT = 8
-"""How many unconfirmed exclusions are remembered."""
+EXCLUSIONS_KEPT = 1024
+"""How many unconfirmed exclusions are remembered. One failed import can exclude most of a job's nodes."""
 
 _TIMEOUT = re.compile("timeout|timed out|monitoredBarrier", re.IGNORECASE)
 _CONNECTION_TIMEOUT = re.compile("ibv_|client socket has timed out")
@@ -240,7 +240,8 @@ def note_exclusion(job: JobState, slots: list[SlotRecord], cause: Fault) -> None
         ranks=ranks_of(job, slots),
         symptom=symptom_of(cause),
         failures=job.budget.node_streak.count,
-        reached=job.progress,
+        reached=(job.progress.function, job.progress.step),
+        round=job.progress.round,
     )
     job.retries.exclusions.append(exclusion)
     del job.retries.exclusions[:-EXCLUSIONS_KEPT]

@@ -146,6 +146,9 @@ def _groups_of(job: JobState, reason: Reason) -> Iterator[_Group]:
     doubts = job.nodes.of(reason)
     places = [_slots_at(job, place) for place in sorted(doubts, key=lambda place: doubts[place].order)]
     # The hot spares come first, so that no rank moves to a node that is just as bad.
+    if reason is Reason.PORT_DOWN:  # all ranks of a node share its ports
+        idle = [node for node in job.nodes.nodes_with(reason) if node not in job.round.ranks_on]
+        yield from map(job.roster.slots_on, idle)
     for slots in places:
         spares = [record for record in slots if _is_spare(job, record)]
         yield spares
@@ -168,11 +171,15 @@ def _without(job: JobState, slots: list[SlotRecord], size: int, worst_first: lis
     if not worst_first:
         return slots
     kept = set(slots)
+    # Counting segments scans all slots. What a domain could not spare once, it cannot spare later.
+    refused: set[tuple[str, ...]] = set()
     for each in worst_first:
         group = kept.intersection(each)
-        if not group or len(kept) - len(group) < size:
+        domains = tuple(sorted(slot.agent.domain for slot in group))
+        if not group or len(kept) - len(group) < size or domains in refused:
             continue
         kept -= group
         if count_usable(kept, job.settings.segment_size) < size:
             kept |= group
+            refused.add(domains)
     return [slot for slot in slots if slot in kept]

@@ -3,11 +3,12 @@
 Rules:
 1. A mistake in the script fails on every node, but some report it first. So the job waits until all nodes have failed,
    until the import is known to have succeeded elsewhere, or until no further node has failed for OTHER_NODES_S.
+   That time proves nothing if hardly any node is left, because a large job always has a few slow ones.
 2. If hot spares can take the ranks of all those nodes, they are excluded. Otherwise a training that has worked asks
    for a requeue without them. Any other job ends as for a mistake in the script.
 3. If the error follows a rank to another node, the script is the cause, and the excluded nodes are cleared. A mount
    rarely fails on just one node, so a training whose ranks have all imported the script before needs a third node or
-   a requeue to show that.
+   a requeue to show that, unless other ranks of the same node have not failed.
 4. An attempt that has trained first retries in place, as after a race for the cache of a model's remote code.
 5. An import after the set-up, as in an evaluation on rank 0, is an error like any other.
 
@@ -35,6 +36,9 @@ from . import preview
 OTHER_NODES_S = 30.0
 """How much later than the last node the others may reach the same import, as with a cold file system cache."""
 
+SLOW_SHARE = 0.25
+"""Fewer nodes than this share may take even longer."""
+
 _Failures = Mapping[str, Fault]
 """The first failed import of each node."""
 
@@ -43,16 +47,22 @@ def _slots_on(job: JobState, nodes: Collection[str]) -> list[SlotRecord]:
     return [record for node in nodes for record in job.roster.slots_on(node)]
 
 
+def _are_nearly_all(failed_count: int, node_count: int) -> bool:
+    return node_count - failed_count < SLOW_SHARE * node_count
+
+
 def _has_followed_ranks(job: JobState, nodes: Collection[str]) -> bool:
-    ranks = set(suspect_nodes.ranks_of(job, _slots_on(job, nodes)))
     earlier = suspect_nodes.open_exclusions(job, IMPORT_SYMPTOM)
+    if not earlier:
+        return False
+    ranks = set(suspect_nodes.ranks_of(job, _slots_on(job, nodes)))
     count = sum(not ranks.isdisjoint(each.ranks) for each in earlier if each.node not in nodes)
     return count > 1 or (count == 1 and (job.is_retry or not reached.has_worked(job)))
 
 
 def _have_spares(job: JobState, nodes: Collection[str], size: int) -> bool:
     """Whether the job may restart, and keeps `size` ranks without `nodes`."""
-    if job.settings.num_in_job_restarts == 0 or job.budget.restarts_left(job.settings) <= 0:
+    if not size or job.settings.num_in_job_restarts == 0 or job.budget.restarts_left(job.settings) <= 0:
         return False
     return spares.can_replace(job, _slots_on(job, nodes), Reason.KEEPS_FAILING, coming=True, size=size)
 
@@ -110,16 +120,20 @@ def decide(job: JobState) -> bool:
     if not has_succeeded_elsewhere and job.now < job.timers.get(Timer.OTHER_RANKS, job.now):
         return False  # this runs after each report, so the scans below wait for news
     size = job.full_size if job.preview is None else job.preview.size
-    has_spares = size > 0 and _have_spares(job, failed.undecided, size)
     knows_checkpoints = job.roster.durable_scanned or not job.keeps_saves
-    may_have_worked = not knows_checkpoints or reached.has_worked(job)
-    must_wait = not has_succeeded_elsewhere and (has_spares or may_have_worked or not _have_all_joined(job))
-    if must_wait and not job.has_waited(Timer.OTHER_RANKS, OTHER_NODES_S):
+    may_requeue = not knows_checkpoints or reached.has_worked(job)
+    # The slots are scanned last, because a mistake in the script brings news from every node.
+    may_go_on = may_requeue or not _have_all_joined(job) or _have_spares(job, failed.undecided, size)
+    if may_go_on and not has_succeeded_elsewhere and not job.has_waited(Timer.OTHER_RANKS, OTHER_NODES_S):
         return False
     job.disarm(Timer.OTHER_RANKS)
     failures = {node: failed.faults[node] for node in failed.undecided}
     failed.undecided = []
-    if has_spares or reached.has_worked(job):
+    has_spares = _have_spares(job, failures, size)
+    node_count = len({agent.node for agent in job.roster.agents.values()})
+    if not has_succeeded_elsewhere and _are_nearly_all(len(failed.faults), node_count):
+        suspect_nodes.clear_excluded(job, IMPORT_SYMPTOM)
+    elif has_spares or reached.has_worked(job):
         _leave(job, failures, has_spares=has_spares)
         if has_spares and not has_succeeded_elsewhere:
             preview.announce_again(job)
@@ -133,7 +147,7 @@ def decide(job: JobState) -> bool:
 
 
 def _failures_in_round(job: JobState) -> _Failures:
-    """Return the failed imports in the round's set-up, unless all of its nodes have had one."""
+    """Return the failed imports in the round's set-up, unless nearly all of its nodes have had one."""
     round = job.round
     times = round.times
     ran_s = 0.0
@@ -145,7 +159,7 @@ def _failures_in_round(job: JobState) -> _Failures:
     for report in round.faults.reports.values():
         if is_import_error(report.fault) and report.fault.step <= 0:
             failures.setdefault(round.assignments[report.rank].node, report.fault)
-    return {} if len(failures) == len(round.ranks_on) else failures
+    return {} if _are_nearly_all(len(failures), len(round.ranks_on)) else failures
 
 
 def _retries(job: JobState) -> int:
@@ -175,13 +189,23 @@ def awaits_other_nodes(job: JobState) -> bool:
     failed = job.failed_imports
     latest = next(reversed(reports.values()))
     node = job.round.assignments[latest.rank].node
-    # This runs after each report, so the reports and the slots are scanned only for a further node.
+    # This runs after each report, so the reports are scanned only once, and the slots only for a further node.
     if Timer.OTHER_RANKS not in job.timers or (is_import_error(latest.fault) and node not in failed.awaiting):
-        failed.awaiting = set(_failures_in_round(job))
-        if not _can_leave(job, sorted(failed.awaiting)):
+        failed.awaiting = failed.awaiting | {node} if Timer.OTHER_RANKS in job.timers else set(_failures_in_round(job))
+        if _are_nearly_all(len(failed.awaiting), len(job.round.ranks_on)) or not _can_leave(job, failed.awaiting):
             return False
         job.arm(Timer.OTHER_RANKS, OTHER_NODES_S)
     return not job.is_due(Timer.OTHER_RANKS)
+
+
+def _is_import_of_moved_rank(job: JobState, failures: _Failures) -> bool:
+    """Whether the import has followed a rank to a node whose other ranks have not failed, as that of a tracker does."""
+    round = job.round
+    ranks = {report.rank for report in round.faults.reports.values() if is_import_error(report.fault)}
+    if len(ranks) >= sum(round.ranks_on[node] for node in failures):
+        return False
+    earlier = suspect_nodes.open_exclusions(job, IMPORT_SYMPTOM)
+    return any(not ranks.isdisjoint(each.ranks) for each in earlier if each.node not in failures)
 
 
 def leave_nodes_after_round(job: JobState, blame: RootCause) -> bool:
@@ -189,8 +213,9 @@ def leave_nodes_after_round(job: JobState, blame: RootCause) -> bool:
     if not is_import_error(blame.cause.fault) or job.budget.too_many_faults(job.settings):
         return False
     failures = _failures_in_round(job)
-    if not _can_leave(job, failures):
-        if not job.budget.sound and (not failures or _has_followed_ranks(job, failures)):
+    is_of_rank = _is_import_of_moved_rank(job, failures)
+    if is_of_rank or not _can_leave(job, failures):
+        if is_of_rank or (not job.budget.sound and (not failures or _has_followed_ranks(job, failures))):
             suspect_nodes.clear_excluded(job, IMPORT_SYMPTOM)
         job.failed_imports.retries = _retries(job) + 1
         job.failed_imports.retried_at = job.progress

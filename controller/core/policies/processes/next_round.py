@@ -11,7 +11,8 @@ from ..placement.segments import avoid, count_usable, place_in_segments
 
 def target_size(job: JobState) -> int:
     """Return the world size that the next round has if enough processes are available."""
-    if move_outcome.is_only_move(job):
+    # A larger round would keep the slots that the log has promised to leave.
+    if job.nodes.leaving or move_outcome.is_only_move(job):
         return job.round.size
     return sizing.largest(job) or job.roster.size
 

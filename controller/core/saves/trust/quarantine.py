@@ -215,7 +215,11 @@ def _exclude_failed_readers(job: JobState, round: RoundState, plan: ResumePlan) 
     if save not in only_these_nodes or (len(only_these_nodes) < 2 and fallbacks(job, save)):
         return False
     slots = [record for record in job.roster.slots() if record.node in nodes]
-    if suspicions.exclusion_count == MAX_EXCLUSIONS or not spares.can_replace(job, slots, Reason.KEEPS_FAILING):
+    if suspicions.exclusion_count == MAX_EXCLUSIONS or nodes.issuperset(spares.spare_nodes(job)):
+        return False
+    # A job that may shrink does so, but not by more than half.
+    least = max(sum(round.ranks_on[node] for node in nodes), job.least_size, job.settings.world_size_multiple_of)
+    if not spares.can_replace(job, slots, Reason.KEEPS_FAILING, size=least):
         return False
     for unread_save in only_these_nodes:
         if unread_save in records:

@@ -3,6 +3,7 @@
 import pytest
 from msgspec.structs import replace
 
+from perdure.controller.core.phases import tentative_restart
 from perdure.controller.core.policies.moves.unreliable_devices import COLLECT_S
 from perdure.controller.core.policies.moves.unwritable_nodes import PATIENCE_S
 from perdure.controller.core.policies.placement import spares
@@ -10,6 +11,7 @@ from perdure.controller.core.state.doubts import Effect, Reason
 from perdure.controller.core.state.events import NodesDrained, StragglersSearched, Tick
 from perdure.controller.core.state.phase import JobPhase
 from perdure.controller.core.state.stragglers import Straggler
+from perdure.protocol.config.knobs import OFF
 from perdure.protocol.faults import FaultKind
 from perdure.protocol.reports.checked_step import CheckedStep, Rejection
 from perdure.protocol.reports.node_health import HealthFinding, HealthUpdate, Problem
@@ -17,6 +19,7 @@ from perdure.protocol.reports.risk import Protection, RiskReport
 
 from .....mentions import Mentions
 from ...agents.rejections import reject
+from ...phases.elastic_job import Elastic
 from ...phases.planned_restarts import SAVING, come_back, leave, running
 from ..moves.test_unwritable_nodes import answer, asked, break_node
 
@@ -209,3 +212,73 @@ def test_a_rollback_forgets_no_doubt():
     core = after_network_fault()
     core.state.retries.go_back()
     assert core.state.past.benched == ("host1",)
+
+
+def rank_0_straggles(core):
+    found = Straggler(0, 2.0, by_past=False, lost_s=100.0, slow_s=300.0)
+    core.do(StragglersSearched(core.index, (found,), start_s=20.0))
+
+
+def test_an_elastic_job_really_swaps_its_straggler():
+    core = Elastic(present=2, on_straggler="swap", grow_wait=OFF)
+    core.join("n2")
+    rank_0_straggles(core)
+    assert core.state.stop.planned
+    core.restart()
+    assert "n0/0" not in core.seats
+
+
+def test_a_swap_in_a_job_without_active_world_size():
+    core = running(None, replace(SAVING, on_straggler="swap"), (1, 1, 1))
+    core.silent("n2")
+    core.settle()
+    core.attach("n2")
+    core.take_stock("n2")
+    core.gate("n2/0")
+    assert len(core.seats) == 2
+    rank_0_straggles(core)
+    assert core.state.stop.planned
+    leave(core, 40)
+    come_back(core)
+    assert "n0/0" not in core.seats
+
+
+def test_a_planned_restart_avoids_a_spare_node_whose_port_is_down():
+    core = running(4, replace(SAVING, on_straggler="swap"), (2, 2, 2, 2))
+    core.do(HealthUpdate("n2", core.index, (DOWN,)))
+    rank_0_straggles(core)
+    leave(core, 40)
+    come_back(core)
+    assert core.seats[0].startswith("n3")
+
+
+def test_ranks_do_not_move_from_a_dead_port_to_a_port_that_is_down():
+    core = running(8, replace(SAVING, granularity="node", min_world_size=8), (2,) * 7)
+    for agent in ("n4", "n5", "n6"):
+        core.do(HealthUpdate(agent, core.index, (DOWN,)))
+    core.report("n0/0", step=50)
+    core.published(50)
+    core.checked("n0", DOWN)
+    core.fault("n1/0", **NETWORK)
+    core.checked("n0", DOWN)
+    core.settle()
+    assert core.seats[0] == "n0/0"
+
+
+def test_a_swap_that_is_called_off_is_not_planned_again_at_once():
+    settings = replace(SAVING, on_straggler="swap", min_world_size=2)
+    core = running(2, settings, (1, 1, 1))
+    rank_0_straggles(core)
+    leave(core, 40)
+    come_back(core)
+    core.silent("n2")
+    core.settle()
+    assert core.seats == ["n0/0", "n1/0"]
+    core.attach("n2")
+    core.take_stock("n2")
+    core.gate("n2/0")
+    rank_0_straggles(core)
+    assert core.state.stop.planned
+    tentative_restart._call_off(core.state, core.state.stop.tentative, "the disk is full")
+    rank_0_straggles(core)
+    assert not core.state.stop.planned

@@ -206,3 +206,61 @@ def test_processes_that_wait_for_the_node_in_their_own_rendezvous_start_again_wi
     core.states["n1/0"] = SlotState("n1/0", 0, 2, SlotPhase.STARTING)
     core.gone("n1/0", 1, stderr=ERROR)
     assert (core.ending[0], excluded(core)) == (ExitCode.FAILED, set())
+
+
+def bad(core):
+    return core.logged("bad_node")
+
+
+def test_a_typo_and_one_slow_node_in_a_round_blame_no_node():
+    core = CoreHarness((2,) * 12, msgspec.structs.replace(SETTINGS, active_world_size=24), past=WORKED).form()
+    for slot in core.seats[:-2]:
+        core.fault(slot, error="ModuleNotFoundError", message=ERROR)
+    if core.phase is JobPhase.RUNNING:
+        core.wait()
+    for slot in core.seats[-2:]:  # the slow node fails in the same way, or is interrupted first
+        core.gate(slot)
+    core.settle()
+    assert (core.ending[0], bad(core)) == (1, [])
+
+
+def test_a_typo_and_one_slow_node_at_the_start_blame_no_node():
+    core = CoreHarness((2,) * 12, msgspec.structs.replace(SETTINGS, active_world_size=22), past=WORKED)
+    core.attach()
+    for slot in list(core.states)[:-2]:
+        core.gone(slot, 1, stderr=ERROR)
+    if core.phase is JobPhase.FORMING:
+        core.wait()
+    assert (core.ending[0], bad(core)) == (1, [])
+
+
+def test_a_typo_in_an_elastic_job_below_its_maximum_is_not_requeued():
+    core = CoreHarness((2,) * 4, msgspec.structs.replace(SETTINGS, active_world_size=None), past=WORKED, expected=0)
+    for agent in ("n0", "n1", "n2"):
+        core.do(Attached(core.hello(agent, min_agents=2, expected=4)))
+    for slot in list(core.states)[:6]:
+        core.gone(slot, 1, stderr=ERROR)
+    while core.phase is JobPhase.FORMING:
+        core.wait()
+    assert core.ending[0] == 1
+
+
+def test_an_import_of_rank_0_that_follows_it_to_the_spare_blames_no_node():
+    core = CoreHarness((2,) * 5, msgspec.structs.replace(SETTINGS, active_world_size=8), past=WORKED).form()
+    while core.phase is JobPhase.RUNNING:
+        core.fault(core.seats[0], error="ModuleNotFoundError", message="No module named 'wandb'")
+        if core.phase is JobPhase.RUNNING:
+            core.wait()
+        core.settle()
+    assert (core.ending[0], bad(core)) == (1, [])
+
+
+def test_clearing_covers_more_than_eight_nodes():
+    core = CoreHarness((1,) * 30, msgspec.structs.replace(SETTINGS, active_world_size=20)).form()
+    while core.phase is JobPhase.RUNNING:
+        for slot in core.seats[10:]:  # the last pipeline stage
+            core.fault(slot, error="ModuleNotFoundError", message=ERROR)
+        if core.phase is JobPhase.RUNNING:
+            core.wait()
+        core.settle()
+    assert (core.ending[0], bad(core)) == (1, [])
