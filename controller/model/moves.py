@@ -47,6 +47,8 @@ def count_rounds(attempt: AttemptHistory) -> int:
     if attempt.latest.index is None:
         return 0
     free_rounds = sum(move.step is not None for move in list_moves([attempt]))
+    for round in attempt.rounds:
+        free_rounds += any(line.fields["is_free_restart"] for line in round.logged("ports_back"))
     for round in attempt.rounds[:-1]:
         free_rounds += any(line.fields.get("is_free_restart") for line in round.logged("first_vote"))
         free_rounds += any(line.fields.get("part") == OptionalPart.WARM_UP for line in round.logged("switched_off"))

@@ -142,13 +142,20 @@ class MovedEvent(LogEvent, tag="moved", frozen=True, kw_only=True):
 
 
 class NotMovedEvent(LogEvent, tag="not_moved", frozen=True, kw_only=True):
-    """Ranks stay on a node that may fail soon, for the given reason.
+    """Ranks stay on a node that may fail soon, or in processes that do not use a port, for the given reason.
 
     Action: Remove that reason, or use `perdure drain` or `perdure stop`.
     """
 
     nodes: list[str]
     """The nodes' names."""
+
+
+class PortsBackEvent(LogEvent, tag="ports_back", frozen=True, kw_only=True):
+    """The job has restarted, because NCCL had skipped a network port that works again (`preventive_moves`)."""
+
+    is_free_restart: bool
+    """Whether the restart has had no other cause, and so does not count against `max_iterations`."""
 
 
 class SlowEvent(LogEvent, tag="slow", frozen=True):

@@ -124,3 +124,27 @@ def test_all_nodes_report_an_outage_in_the_words_of_libfabric(start, gpus):
     gpus.fabric_down(on=False)
     assert await_training(job, after=failed_round)[1] == nodes
     stop(job)
+
+
+@pytest.mark.release
+def test_a_job_that_has_restarted_without_a_rail_takes_it_back(launch_on_gpus, gpus, tmp_path):
+    """The job waits a minute for the ports to be steady."""
+    nodes = NODES[:2]
+    gpus.gpus = 2
+    gpus.network = True
+    for node in nodes:
+        gpus.connect(node, address_of(node), shares_switch=False)
+    job = launch_on_gpus(TRAINER, nproc=1, nodes=nodes, save=tmp_path / "save", restart_mode="process")
+    await_training(job)
+
+    for node in nodes:
+        gpus.port_down(node, 1)
+    index, _ = await_training(job, after=0)
+    assert [gpus.calls("connect", node=node)[-1]["ports"] for node in nodes] == [1, 1]
+
+    for node in nodes:
+        gpus.port_down(node, 1, on=False)
+    assert "mlx5_1:1" in job.wait_log("ports_back")["text"]
+    await_training(job, after=index)
+    assert [gpus.calls("connect", node=node)[-1]["ports"] for node in nodes] == [2, 2]
+    stop(job)

@@ -5,12 +5,17 @@ from typing import NamedTuple
 import msgspec
 
 from ....protocol.checkpoints import SaveId
+from ....protocol.names import NO_ROUND, AgentName
 from .doubts import Doubt
 from .roster import SlotRecord
 
 
 class PlannedMove(NamedTuple):
-    """A move, from its planning until the next round begins. `why` is the reason of its planned restart."""
+    """A move, from its planning until the next round begins.
+
+    why: The reason of its planned restart.
+    findings: Empty if the ranks only need new processes; see `policies/moves/returned_ports.py`.
+    """
 
     why: str
     findings: dict[SlotRecord, Doubt]
@@ -33,3 +38,7 @@ class PreventiveMoves(msgspec.Struct):
     """The rounds that only a move or a first vote has caused. They do not count against `max_iterations`."""
     before_memory_error: SaveId | None = None
     """The newest durable checkpoint when the job first trained on after an uncorrectable memory error."""
+    returned_ports: dict[AgentName, tuple[str, ...]] = {}
+    """The ports that work again, but that the processes of `ports_round` do not use."""
+    ports_round: int = NO_ROUND
+    ports_warned_round: int = NO_ROUND

@@ -25,9 +25,8 @@ from ...state.preventive_moves import PlannedMove
 from ...state.roster import SlotRecord
 from ..nodes import early_findings, move_conditions, node_health
 from ..nodes.early_findings import Findings
-from ..nodes.move_conditions import MOVES_LIMIT
 from ..placement import spares
-from . import plans
+from . import plans, returned_ports
 
 REVIEW_S = 5.0
 """While ranks stay on such a node, the conditions are checked at this interval. A hot spare may become ready."""
@@ -42,6 +41,7 @@ def on_update(job: JobState, update: HealthUpdate) -> None:
     if agent is None or agent.lost:
         return
     early_findings.record(job, agent, update.findings)
+    returned_ports.on_update(job, update)
     if update.round == job.round.index and _may_interrupt(job):
         for record in agent.slots.values():
             finding = job.nodes.of(Reason.FAILING_GPU).get(record)
@@ -58,6 +58,8 @@ def on_update(job: JobState, update: HealthUpdate) -> None:
 
 def is_needed(job: JobState) -> bool:
     """Whether `review` may have anything to do."""
+    if returned_ports.are_reported(job):
+        return True
     return bool(job.nodes) or Timer.MOVE in job.timers or Topic.FAILING_GPU in job.training.remarks
 
 
@@ -75,7 +77,7 @@ def review(job: JobState) -> bool:
     findings = _reasons_to_leave(job)
     state.explained = {record: doubt for record, doubt in state.explained.items() if record in findings}
     _update_remark(job, findings)
-    if not findings:
+    if not findings and not returned_ports.are_reported(job):
         job.disarm(Timer.MOVE)
         return False
     job.arm(Timer.MOVE, REVIEW_S)
@@ -87,7 +89,12 @@ def review(job: JobState) -> bool:
             return True
     if move_conditions.has_memory_error(job):
         _keep_earlier_checkpoint(job)
-    return _move_or_stay(job, findings)
+    is_settled = job.round.is_unmodified_script or _is_loop_known(job)
+    if not is_settled or job.operator.tentative_rollback is not None:
+        return False
+    if findings and _move_or_stay(job, findings):
+        return True
+    return returned_ports.are_reported(job) and returned_ports.restart_or_warn(job)
 
 
 def _reasons_to_leave(job: JobState) -> Findings:
@@ -166,21 +173,12 @@ def _fail(job: JobState, record: SlotRecord, finding: Doubt, *, step: int, stale
 
 
 def _move_or_stay(job: JobState, findings: Findings) -> bool:
-    is_settled = job.round.is_unmodified_script or _is_loop_known(job)
-    if not is_settled or job.operator.tentative_rollback is not None:
-        return False
     if why := move_conditions.why_no_restart(job):
         return _stay(job, findings, why)
     leaving = {record: findings[record] for record in spares.replaceable(job, findings)}
     if not leaving:
         return _stay(job, findings, "no healthy hot spare can take them")
-    why = (
-        move_conditions.why_no_save(job)
-        or move_conditions.checkpoint_refusal(job, keeps=False)
-        or move_conditions.why_inexact(job)
-        or move_conditions.why_too_soon(job)
-    )
-    if why:
+    if why := move_conditions.why_not_now(job):
         return _stay(job, findings, why)
     if refusal := _plan_move(job, leaving):
         return _stay(job, findings, refusal)
@@ -193,9 +191,7 @@ def _plan_move(job: JobState, findings: dict[SlotRecord, Doubt]) -> str:
     why = f"a preventive move from {early_findings.name_nodes(nodes)}"
     if refusal := plans.plan_move(job, why, findings, Reason.LEFT):
         return refusal
-    job.stop.move = PlannedMove(why, findings)
-    state = job.preventive
-    state.planned_at = [*state.planned_at, job.now - job.began][-MOVES_LIMIT:]
+    move_conditions.note_planned(job, PlannedMove(why, findings))
     return ""
 
 

@@ -7,6 +7,7 @@ from .....protocol.reports.node_health import Damage
 from ...saves.trust import trust
 from ...state.doubts import Reason
 from ...state.job_state import JobState
+from ...state.preventive_moves import PlannedMove
 
 MOVES_LIMIT = 3
 MOVES_PERIOD_S = 3600.0
@@ -73,6 +74,17 @@ def why_too_soon(job: JobState) -> str | None:
     if len(state.planned_at) >= MOVES_LIMIT and age_s < state.planned_at[-MOVES_LIMIT] + MOVES_PERIOD_S:
         return f"the job has had {MOVES_LIMIT} moves within an hour, so the next one waits"
     return None
+
+
+def why_not_now(job: JobState) -> str | None:
+    """Return why a job that may restart must not stop for a move at present."""
+    return why_no_save(job) or checkpoint_refusal(job, keeps=False) or why_inexact(job) or why_too_soon(job)
+
+
+def note_planned(job: JobState, move: PlannedMove) -> None:
+    job.stop.move = move
+    state = job.preventive
+    state.planned_at = [*state.planned_at, job.now - job.began][-MOVES_LIMIT:]
 
 
 def checkpoint_refusal(job: JobState, *, keeps: bool) -> str:

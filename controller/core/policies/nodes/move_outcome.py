@@ -1,7 +1,7 @@
 """Logs what has become of the moves that were announced for a round, and completes a preventive one."""
 
 from .....protocol.host.grouping import grouped
-from .....protocol.log_events.faults import MovedEvent, NotMovedEvent
+from .....protocol.log_events.faults import MovedEvent, NotMovedEvent, PortsBackEvent
 from .....protocol.reports.node_health import HealthFinding, Problem
 from ...state import wording
 from ...state.doubts import Reason
@@ -25,8 +25,13 @@ def conclude(job: JobState, previous: RoundState) -> None:
     for why, records in grouped((why, record) for record, why in stayed.items()).items():
         text = f"{why}; the ranks stay, because the hot spare is no longer available"
         job.log(NotMovedEvent(text, level="warning", nodes=early_findings.nodes_of(records)))
-    if job.stop.move is not None:
-        _conclude_preventive(job, job.stop.move, previous)
+    move = job.stop.move
+    if move is not None and move.findings:
+        _conclude_preventive(job, move, previous)
+    elif move is not None:
+        job.preventive.called_off = 0
+        is_free = job.stop.planned == move.why and not previous.faults.reports
+        job.log(PortsBackEvent(f"{move.why}: the ranks have new processes", is_free_restart=is_free))
 
 
 def _conclude_preventive(job: JobState, move: PlannedMove, previous: RoundState) -> None:
