@@ -6,6 +6,7 @@ from pathlib import Path
 import pytest
 
 from perdure.controller.core.state.events import InventoryReceived, StopAsked
+from perdure.controller.history.records import LoggedLine
 from perdure.controller.views.details import format_history, format_round
 from perdure.controller.views.json_lines import encode_round
 from perdure.protocol.faults import ExpiredTimeout, FaultKind
@@ -125,6 +126,13 @@ def test_budgets_are_counted_against_their_limits(tmp_path: Path) -> None:
     text = render(past.read())
     assert "budget      2 of 8 rounds (max_iterations), 1 of 5 rank faults (max_rank_faults)" in text
     assert "rank fault 1 of 5, round 2 of 8" in text
+
+
+def test_a_restart_for_a_returned_port_counts_against_no_limit(tmp_path: Path) -> None:
+    past = running(tmp_path, max_iterations=8)
+    past.recover()
+    past.store([LoggedLine(past.wall, "ports_back", "a port works again", round=1, fields={"is_free_restart": True})])
+    assert "1 of 8 rounds (max_iterations)" in render(past.read())
 
 
 def test_text_from_ranks_cannot_control_the_terminal(past: Past) -> None:
