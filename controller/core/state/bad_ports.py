@@ -8,6 +8,8 @@ from ....protocol.reports.node_health import ActivePort
 class BadPorts(msgspec.Struct):
     outage_round: int | None = None
     """The latest round in which the ports of many nodes have failed together."""
+    beyond_outage: list[str] = []
+    """The nodes that had lost further ports in that round."""
     at_start: dict[str, tuple[ActivePort, ...]] = {}
     """The ports that were active when each node joined the job."""
     is_compared: bool = True

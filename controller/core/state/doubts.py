@@ -52,8 +52,10 @@ class Reason(Enum):
     # ---- The node cannot train. ----
     LOST = Effect.NONE, Until.TRAINED_THERE, Avoid.YES, "was lost"
     BROKEN_GPU = Effect.EMPTIED, Until.TAKEN_BACK, Avoid.ALWAYS, "has a broken GPU"
-    # `node_health_command` fails, the node's mount hangs through a restart, or a process is stuck in the driver.
+    # `node_health_command` fails, or a process is stuck in the driver.
     DEFECT = Effect.EMPTIED, Until.TAKEN_BACK, Avoid.YES, "has a defect"
+    # The mount often recovers long before the requeue, so that depends on STILL_STALLS.
+    STALLED_TWICE = Effect.EMPTIED, Until.TAKEN_BACK, Avoid.NO, "has a file system that has stalled through a restart"
     WRONG_RESULTS = Effect.EXCLUDED, Until.TAKEN_BACK, Avoid.YES, "may compute wrong results"
     KEEPS_FAILING = Effect.EXCLUDED, Until.TAKEN_BACK, Avoid.YES, "keeps failing"
     # A tracker without its key always fails on rank 0's node. Only progress elsewhere shows that the node is bad.
@@ -63,6 +65,9 @@ class Reason(Enum):
 
     # ---- A round on the node will probably fail, or store nothing. ----
     SUSPECT_GPU = Effect.LAST_SPARE, Until.TAKEN_BACK, Avoid.NO, "has a failing GPU that a slot may use"
+    NO_PORT = Effect.LAST_SPARE, Until.TAKEN_BACK, Avoid.NO, "has no active network port, unlike most nodes"
+    # No round succeeds behind a bad path, whereas the nodes below still train for a while.
+    BAD_PATH = Effect.GIVES_WAY, Until.TRAINED_THERE, Avoid.YES, "is involved in failures of the infrastructure"
     FAILING_GPU = Effect.GIVES_WAY, Until.TAKEN_BACK, Avoid.ALWAYS, "has a failing GPU"
     # A switch takes many ports down at once, and the training may not use the port at all. So this moves no rank.
     PORT_DOWN = Effect.LAST_SPARE, Until.TAKEN_BACK, Avoid.NO, "has a network port that is down"
@@ -73,7 +78,6 @@ class Reason(Enum):
     # ---- A round on the node may fail. ----
     DOUBTFUL_CHECK = Effect.GIVES_WAY, Until.TAKEN_BACK, Avoid.NO, "has not clearly passed its health check"
     FLAPPED = Effect.GIVES_WAY, Until.PROGRESS, Avoid.YES, "has a network port that has just failed"
-    BAD_PATH = Effect.GIVES_WAY, Until.TRAINED_THERE, Avoid.YES, "is involved in failures of the infrastructure"
     SITS_OUT = Effect.GIVES_WAY, Until.PROGRESS, Avoid.NO, "sits out a round"
     # An outage may have ended in the very round that the node sat out, so that alone is too little for a requeue.
     SAT_OUT = Effect.GIVES_WAY, Until.TRAINED_THERE, Avoid.NO, "has sat out a failure of the infrastructure"
@@ -96,6 +100,7 @@ class Reason(Enum):
     # ---- Evidence that changes no round. ----
     FAILED_CHECK = Effect.NONE, Until.TAKEN_BACK, Avoid.YES, "has failed a health check"
     WRONG_PARAMETERS = Effect.NONE, Until.TAKEN_BACK, Avoid.YES, "has had other parameters than its replicas"
+    STILL_STALLS = Effect.NONE, Until.TAKEN_BACK, Avoid.YES, "has a file system that still stalls"
     # The client of a file system often recovers by itself.
     STALLED = Effect.NONE, Until.PROGRESS, Avoid.NO, "has a file system that has stalled"
     FAILED_LAST_SAVE = Effect.NONE, Until.TAKEN_BACK, Avoid.NO, "could not write the last checkpoint"

@@ -23,6 +23,7 @@ from .....protocol.log_events.blame import FileSystemEvent
 from .....protocol.reports.probes import ANSWER_S, STALL_LIMIT_S, UNKNOWN_FILE, ProbeReport, ProbeRequest
 from ...state import wording
 from ...state.blame import HANGS, RootCause
+from ...state.doubts import Reason
 from ...state.file_systems import Stall
 from ...state.infrastructure import Component
 from ...state.job_state import JobState
@@ -102,6 +103,7 @@ def on_report(job: JobState, report: ProbeReport) -> None:
         state.blocked[agent.name] = report
     else:
         state.blocked.pop(agent.name, None)
+        job.nodes.clear(Reason.STILL_STALLS, [agent.node])
     if report.blocked_read is not None:
         state.blocked_reads[agent.name] = report
     else:

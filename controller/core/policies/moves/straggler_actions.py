@@ -79,8 +79,6 @@ def _can_help(job: JobState, straggler: Straggler) -> bool:
     before = job.swapped.get(rank)
     if before is not None and before != record.slot:
         why = f"the rank was also slow on {before}, so the cause is its workload, not the hardware"
-        for former in [slot for slot in job.nodes.slots_with(Reason.STRAGGLER) if slot.slot == before]:
-            job.nodes.clear(Reason.STRAGGLER, job.excluded_with(former))
     elif not spares.can_replace(job, job.excluded_with(record), Reason.STRAGGLER, coming=True):
         why = "no hot spare is available"
     else:

@@ -5,7 +5,7 @@ Rules:
 2. After a fault, a node whose port is down or has flapped gives its ranks to a hot spare, if there is one. The node
    then stays the last choice among the hot spares, because a link that has flapped tends to do so again.
 3. Ports that fail together on more than MOST_NODES nodes blame no node, because a switch is the likely cause. A port
-   that stays down after the others have come back is then blamed alone.
+   that stays down after the others have come back is then blamed alone, and so is a node with further dead ports.
 4. A node that joins with fewer or slower active ports than most others gets one warning, and is preferred as a hot
    spare. Only ports with at least the usual top rate count, because slower ones often serve the storage.
 """
@@ -45,10 +45,10 @@ class _Failure(NamedTuple):
 def failed_nodes(job: JobState) -> list[str]:
     """Return the nodes with ranks whose own port is down, or has gone down since the last progress.
 
-    Call this after the failed round has been closed. The list is empty if ports have failed together on many nodes.
+    Call this after the failed round has been closed. Ports that have failed together on many nodes do not count.
     """
     if job.ports.outage_round == job.round.index:
-        return []
+        return [node for node in job.ports.beyond_outage if node in job.round.ranks_on]
     return [node for node in job.nodes.nodes_with(Reason.DEAD_PORT, Reason.FLAPPED) if node in job.round.ranks_on]
 
 
@@ -74,6 +74,9 @@ def conclude(job: JobState) -> None:
     recent = flapped | {node: failure for node, failure in down.items() if not job.has_advanced(failure.since)}
     if len(recent) > MOST_NODES:
         _blame_fabric(job, list(recent), is_new=bool(flapped) or job.ports.outage_round != job.round.index - 1)
+        job.ports.beyond_outage = _with_further_ports(down)
+        for node in job.ports.beyond_outage:
+            _blame(job, node, down[node])
         return
     # The training has gone on without these ports. They are counted apart, so that they cannot hide a new failure.
     older = [node for node in down if node not in recent and not job.nodes.has(node, Reason.PORT_FAILED_BEFORE)]
@@ -81,6 +84,15 @@ def conclude(job: JobState) -> None:
         recent |= {node: down[node] for node in older}
     for node, failure in recent.items():
         _blame(job, node, failure)
+
+
+def _with_further_ports(down: Mapping[str, _Failure]) -> list[str]:
+    """Return the few nodes that have lost more ports than the others, which the switch does not explain."""
+    if len(down) <= MOST_NODES:
+        return []
+    usual_count = median_high(len(failure.slots) for failure in down.values())
+    nodes = [node for node, failure in down.items() if len(failure.slots) > usual_count]
+    return nodes if len(nodes) <= MOST_NODES else []
 
 
 def _take_flaps(job: JobState) -> dict[str, _Failure]:
@@ -163,6 +175,8 @@ def compare_nodes(job: JobState) -> None:
     degraded = sorted((node for node in counts if counts[node] < usual_count), key=lambda node: counts[node])
     new = {node: state.at_start[node] for node in degraded if not job.nodes.has(node, Reason.DEGRADED_PORTS)}
     job.nodes.clear(Reason.DEGRADED_PORTS)
+    job.nodes.clear(Reason.NO_PORT)
+    job.doubt(Reason.NO_PORT, [node for node in degraded if not state.at_start[node]], "when it joined the job")
     for node in degraded:
         text = _describe_ports(state.at_start[node])
         job.doubt(Reason.DEGRADED_PORTS, [node], text, weight=usual_count - counts[node])

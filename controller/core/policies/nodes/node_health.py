@@ -88,12 +88,13 @@ def _has_flap(health: NodeHealth, finding: HealthFinding) -> bool:
     return any(each.problem is Problem.LINK_FLAP and each.index == finding.index for each in health.findings)
 
 
-def exclude(job: JobState, records: list[SlotRecord], finding: HealthFinding) -> None:
+def exclude(job: JobState, records: list[SlotRecord], finding: HealthFinding, reason: Reason = Reason.DEFECT) -> None:
     """Keep the slots empty for the rest of the job."""
     records = [record for record in records if record.defect is None]
     if not records:
         return
-    reason = Reason.BROKEN_GPU if finding.problem is Problem.BROKEN_GPU else Reason.DEFECT
+    if finding.problem is Problem.BROKEN_GPU:
+        reason = Reason.BROKEN_GPU
     job.doubt(reason, records, finding.text)
     job.roster.defective += records
     first = records[0]

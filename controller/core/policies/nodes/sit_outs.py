@@ -10,6 +10,7 @@ The error of a bad path appears at either of its ends, so the node that reports 
    had kept reporting.
 5. If the spare has the failure too, that has followed the ranks. A requeue then avoids no suspect. A spare that
    was in doubt before proves nothing (`JobState.was_in_doubt`), and neither does one that fails in another way.
+   The sit-out goes on if another component fails on other ranks.
 6. Otherwise a requeue avoids at most AVOIDED_LIMIT suspects that have recurred, which covers both ends of one path.
 7. A round that fails on many nodes tests no suspect. So an outage suspends the sit-outs, and they go on after it.
 
@@ -73,7 +74,8 @@ def note_reports(job: JobState, blame: RootCause) -> None:
         if streak.sitting_out is not None:
             job.nodes.clear(Reason.BAD_PATH, [streak.sitting_out])  # it may only have noticed the outage first
         return
-    _end_sit_out(job)
+    if not _is_second_fault(job, reports):
+        _end_sit_out(job)
     _note_stand_ins(job, evidence, reports)
     _count_mentions(job, evidence, reports)
     reporters = {node for node, suspect in evidence.suspects.items() if suspect.has_reported}
@@ -101,6 +103,17 @@ def _is_hidden_by_outage(evidence: Evidence, reports: dict[str, FaultReport]) ->
     """Whether the sit-outs of a few suspects have begun, and this round has failed on too many nodes to test one."""
     has_begun = any(suspect.has_sat_out for suspect in evidence.suspects.values())
     return has_begun and not evidence.is_widespread and len(reports) > PATH_REPORTERS_LIMIT
+
+
+def _is_second_fault(job: JobState, reports: dict[str, FaultReport]) -> bool:
+    """Whether another component has failed during a sit-out, and not in the ranks of its suspects.
+
+    If that ended the sit-out, the only spare would go back and forth between two bad nodes.
+    """
+    streak = job.budget.infrastructure
+    ranks = {report.rank for report in reports.values()}
+    involving = [evidence for evidence in streak.evidence.values() if streak.sitting_out in evidence.suspects]
+    return bool(involving) and all(each is not streak.latest and not ranks & each.suspect_ranks for each in involving)
 
 
 def _end_sit_out(job: JobState) -> None:
@@ -310,7 +323,10 @@ def _to_avoid(job: JobState, component: Component, evidence: Evidence) -> list[s
     if evidence.has_followed_ranks:
         # A node is still in every round of this failure if its sit-out has failed for another reason.
         suspects = evidence.suspects.items()
-        return [node for node, suspect in suspects if suspect.has_sat_out and suspect.rounds == evidence.rounds]
+        nodes = [node for node, suspect in suspects if suspect.has_sat_out and suspect.rounds == evidence.rounds]
+        if not nodes and job.is_retry and component is Component.NETWORK:
+            return _recent_suspects(job, evidence)  # a requeue has not helped, so the spare may have its own bad path
+        return nodes
     nodes = _suspects(job, evidence) or _recent_suspects(job, evidence)
     # The training has continued once without such a node, so its neighbours need not be avoided.
     in_doubt = [node for node in nodes if job.was_in_doubt(node)]

@@ -5,6 +5,7 @@ Rules:
    The exception is a node whose ranks all wait in a collective while a rank of another node hangs outside of one.
 2. A client often recovers by itself, so the node is excluded only if a restart fails there too while its probe is
    blocked: the next round hangs without progress, or its processes are not ready within `startup_timeout`.
+3. A requeue avoids an excluded node only while its probe is still blocked.
 """
 
 from .....protocol.faults import FaultKind
@@ -112,4 +113,5 @@ def _blame(job: JobState, stalled: dict[str, ProbeReport]) -> None:
 
 def _exclude(job: JobState, node: str, report: ProbeReport) -> None:
     text = f"{_describe(node, report)}, and a restart has failed there"
-    node_health.exclude(job, job.roster.slots_on(node), HealthFinding(Problem.BAD_NODE, text))
+    node_health.exclude(job, job.roster.slots_on(node), HealthFinding(Problem.BAD_NODE, text), Reason.STALLED_TWICE)
+    job.doubt(Reason.STILL_STALLS, [node], text)

@@ -7,6 +7,7 @@ from .....protocol.host.grouping import grouped
 from .....protocol.host.text import lasting
 from .....protocol.log_events.faults import ScoresEvent, StragglerEvent
 from ...state import wording
+from ...state.doubts import Reason
 from ...state.events import StragglersSearched
 from ...state.job_state import JobState
 from ...state.phase import JobPhase
@@ -25,6 +26,8 @@ def on_search(job: JobState, event: StragglersSearched) -> None:
     found = {straggler.rank: straggler for straggler in event.found}
     _log(job, [straggler for straggler in event.found if straggler.rank not in known], _describe_start)
     _log(job, [straggler for rank, straggler in known.items() if rank not in found], _describe_recovery)
+    if job.nodes.of(Reason.STRAGGLER):
+        _clear_doubts(job, found, recovered=known.keys() - found.keys())
     if "nvrx_straggler" in str(job.script.asked.get(MEGATRON_BLOCKS, "")).split():
         _report_to_bridge(job, event)
     job.round.stragglers.found = found
@@ -32,6 +35,16 @@ def on_search(job: JobState, event: StragglersSearched) -> None:
     job.round.stragglers.undecided = bool(found)
     if event.scores is not None and event.scores.slowest:
         _log_scores(job, event.scores)
+
+
+def _clear_doubts(job: JobState, slow: Iterable[int], *, recovered: Iterable[int]) -> None:
+    """Clear a slot whose rank is fast again there, or is slow in its new slot too, and so has more work."""
+    assignments = job.round.assignments
+    cleared = {assignments[rank].slot for rank in recovered}
+    cleared |= {job.swapped[rank] for rank in slow if job.swapped.get(rank) not in (None, assignments[rank].slot)}
+    for record in job.nodes.slots_with(Reason.STRAGGLER):
+        if record.slot in cleared:
+            job.nodes.clear(Reason.STRAGGLER, job.excluded_with(record))
 
 
 def _report_to_bridge(job: JobState, event: StragglersSearched) -> None:

@@ -19,7 +19,7 @@ that runs the whole script, which is a fault (`leave_nodes_after_round`).
 from collections.abc import Collection, Mapping
 
 from .....protocol.exit_codes import ExitCode
-from .....protocol.faults import Fault
+from .....protocol.faults import Fault, FaultKind
 from ...saves.resume import reached
 from ...state import wording
 from ...state.blame import IMPORT_SYMPTOM, RootCause
@@ -52,12 +52,13 @@ def _are_nearly_all(failed_count: int, node_count: int) -> bool:
 
 
 def _has_followed_ranks(job: JobState, nodes: Collection[str]) -> bool:
-    earlier = suspect_nodes.open_exclusions(job, IMPORT_SYMPTOM)
+    earlier = [each for each in suspect_nodes.open_exclusions(job, IMPORT_SYMPTOM) if each.node not in nodes]
     if not earlier:
         return False
     ranks = set(suspect_nodes.ranks_of(job, _slots_on(job, nodes)))
-    count = sum(not ranks.isdisjoint(each.ranks) for each in earlier if each.node not in nodes)
-    return count > 1 or (count == 1 and (job.is_retry or not reached.has_worked(job)))
+    count = sum(not ranks.isdisjoint(each.ranks) for each in earlier)
+    # If the ranks of two nodes have failed and now only those of one do, that is a third node without the mount.
+    return count > 1 or (count == len(earlier) == 1 and (job.is_retry or not reached.has_worked(job)))
 
 
 def _have_spares(job: JobState, nodes: Collection[str], size: int) -> bool:
@@ -210,7 +211,11 @@ def _is_import_of_moved_rank(job: JobState, failures: _Failures) -> bool:
 
 def leave_nodes_after_round(job: JobState, blame: RootCause) -> bool:
     """Exclude the nodes of a failed import, or ask for a requeue. Return False if the usual rules apply instead."""
-    if not is_import_error(blame.cause.fault) or job.budget.too_many_faults(job.settings):
+    cause = blame.cause.fault
+    if cause.kind is FaultKind.EXCEPTION and not is_import_error(cause):
+        # The script has got past its imports, so one that fails later shows a further node without the mount.
+        job.retries.exclusions = [each for each in job.retries.exclusions if each.symptom != IMPORT_SYMPTOM]
+    if not is_import_error(cause) or job.budget.too_many_faults(job.settings):
         return False
     failures = _failures_in_round(job)
     is_of_rank = _is_import_of_moved_rank(job, failures)

@@ -75,6 +75,27 @@ def test_a_rank_that_is_slow_in_every_slot_is_not_moved_again() -> None:
     assert len([text for text in core.logged("straggler") if "not replaced" in text]) == 1
 
 
+def test_a_requeue_does_not_avoid_the_node_of_a_rank_that_is_slow_elsewhere_too() -> None:
+    core = running()
+    find(core)
+    leave(core)
+    assert list(core.state.nodes_to_avoid()) == ["host1"]
+    find(core, lost_s=1.0)
+    assert not core.state.nodes_to_avoid()
+
+
+def test_a_requeue_does_not_avoid_a_node_on_which_the_rank_has_recovered() -> None:
+    core = running(min_world_size=2)
+    find(core)
+    leave(core)
+    core.gone("n2/0")
+    core.settle()
+    find(core)
+    assert "host1" in core.state.nodes_to_avoid()
+    core.do(StragglersSearched(core.index, ()))
+    assert "host1" not in core.state.nodes_to_avoid()
+
+
 @pytest.mark.parametrize(("slower", "knobs"), [(1.2, {}), (2.0, {"on_straggler": "log"}), (2.0, {"save": None})])
 def test_no_swap_if_the_slowdown_is_small_or_swap_is_off_or_work_would_be_lost(
     slower: float, knobs: dict[str, Any]

@@ -150,6 +150,20 @@ def test_ports_that_fail_together_on_three_nodes_blame_none(findings):
     assert "3 nodes together" in line
 
 
+def test_a_node_that_has_lost_further_ports_is_blamed_during_an_outage():
+    core = start(nodes=5, ranks=4, slots=2)
+    other = HealthFinding(Problem.LINK_DOWN, "the link of mlx5_1 port 1 is down", 1)
+    findings = {agent: [DOWN] for agent in core.nodes} | {"n1": [DOWN, other]}
+    assert fail(core, **findings) == ["host1"]
+    assert list(core.state.nodes_to_avoid()) == ["host1"]
+
+
+def test_a_port_that_has_flapped_is_better_than_a_spare_without_any_port():
+    core = start(ports=[[400], [400], [400], []])
+    fail(core, n1=[FLAP])
+    assert nodes(core) == "n0 n1 n2"
+
+
 def test_a_port_that_stays_down_after_an_outage_is_blamed():
     core = start()
     fail(core, **dict.fromkeys(core.nodes, (FLAP, DOWN)))

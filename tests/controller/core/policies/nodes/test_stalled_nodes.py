@@ -47,6 +47,16 @@ def test_the_node_is_excluded_if_the_restart_hangs_there_without_progress(next_s
     assert excluded(core) == nodes
 
 
+def test_a_requeue_avoids_an_excluded_node_only_while_it_stalls():
+    core = ProbingCore((1, 1, 1)).form()
+    for _ in range(2):
+        core.report("n0/0", step=7)
+        hang_with_stalled_node(core)
+    assert list(core.state.nodes_to_avoid()) == ["host1"]
+    core.recover()
+    assert not core.state.nodes_to_avoid()
+
+
 @pytest.mark.parametrize(("recovers", "nodes"), [(False, {"host1"}), (True, set())])
 def test_the_node_is_excluded_if_its_new_process_does_not_start(recovers, nodes):
     core = ProbingCore((1, 1, 1)).form()

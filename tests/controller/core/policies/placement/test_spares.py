@@ -26,6 +26,7 @@ from ..moves.test_unwritable_nodes import answer, asked, break_node
 NODES = 4
 SPARE = "host4"
 DOWN = HealthFinding(Problem.LINK_DOWN, "the link of mlx5_0 port 1 is down", 0)
+FLAP = HealthFinding(Problem.LINK_FLAP, "the link of mlx5_0 port 1 went down", 0)
 NETWORK = {"error": "DistBackendError", "peer_error": True, "message": "NET/IB: Got completion with status=12"}
 
 
@@ -175,8 +176,8 @@ def after_network_fault(*findings, **settings):
     return core
 
 
-@pytest.mark.parametrize(("findings", "count"), [([DOWN], 0), ([], 2)])
-def test_a_node_with_a_dead_port_is_no_hot_spare(findings, count):
+@pytest.mark.parametrize(("findings", "count"), [([DOWN], 0), ([], 0), ([FLAP], 2)])
+def test_a_node_with_a_dead_port_or_a_bad_path_is_no_hot_spare(findings, count):
     assert spares.count(after_network_fault(*findings).state) == count
 
 

@@ -148,6 +148,29 @@ def test_an_import_that_follows_its_ranks_through_the_requeue_ends_the_job(agent
     assert (core.ending[0], excluded(core)) == (code, nodes)
 
 
+def test_an_import_that_follows_only_some_of_its_ranks_is_not_the_scripts_fault():
+    settings = msgspec.structs.replace(SETTINGS, active_world_size=6, min_world_size=6)
+    first = CoreHarness((2, 2, 2), settings, past=WORKED)
+    fail_in_round(first, "n1", "n2")
+    core = CoreHarness((2, 2, 2), settings, past=first.state.past)
+    core.nodes |= {"n1": "substitute", "n2": "other substitute"}
+    fail_in_round(core, "n1")
+    assert core.ending[0] == ExitCode.REQUEUE
+
+
+def test_an_import_that_has_succeeded_since_the_requeue_is_not_the_scripts_fault():
+    first = job(spares=0, past=WORKED)
+    fail_in_round(first, "n1")
+    core = job(spares=0, past=first.state.past)
+    core.nodes["n1"] = "substitute"
+    core.form()
+    core.fault("n0/0", error="OSError", message="OSError: [Errno 5] Input/output error")
+    core.settle()
+    while core.phase is JobPhase.RUNNING:
+        fail_in_round(core, "n1")
+    assert core.ending[0] == ExitCode.REQUEUE
+
+
 @both
 def test_after_progress_another_node_may_fail_its_import(fail):
     first = job(spares=1, past=WORKED)
