@@ -1,4 +1,4 @@
-"""The only reasons for which the simulated trainings and the random faults on real jobs accept a broken promise.
+"""The only reasons for which the simulations and the random faults on real jobs accept a broken promise.
 
 Each is a fact that no job could know. If a job could have known better, fix the job instead of adding a row.
 """
@@ -21,8 +21,9 @@ class Exemption(Enum):
     OWN_SAVES = "whether a script that has neither restored nor saved a checkpoint saves by other means"
     SAME_ERROR = "that two failures with the same error have different causes"
     LAST_RESTARTS = "whether a retry or an older checkpoint helps, if too few restarts are left to try both"
+    SPENT_REQUEUE = "that a further incident will need a requeue that it spends on the present one"
     LOST_JOURNAL = "what a controller had decided whose journal is lost or out of reach"
-    NO_WITNESS = "which rank is at fault, if the evidence fits several"
+    NO_WITNESS = "which rank or node is at fault, if the evidence fits several"
     AFTER_TRAINING = "whether the code after the training may run again, once a kill has interrupted it"
 
 
@@ -30,9 +31,13 @@ USES: Counter[Exemption] = Counter()
 """How often each exemption has applied in this process."""
 
 
-def is_exempt(conditions: Mapping[Exemption, object]) -> bool:
-    """Whether the condition of any exemption holds."""
+def exemption_for(conditions: Mapping[Exemption, object]) -> Exemption | None:
+    """Return the first exemption whose condition holds."""
     exemption = next((exemption for exemption, holds in conditions.items() if holds), None)
     if exemption is not None:
         USES[exemption] += 1
-    return exemption is not None
+    return exemption
+
+
+def is_exempt(conditions: Mapping[Exemption, object]) -> bool:
+    return exemption_for(conditions) is not None

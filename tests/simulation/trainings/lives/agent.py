@@ -1,17 +1,19 @@
 """A node's agent and ranks, reduced to the reports that the controller gets from a job with `--framework megatron`.
 
 Each process runs one round. The agent's own state machine is left out, because it would triple the cost of a life.
-Only its decisions about probes are the real ones (`probes.py`).
+Only its decisions about probes and ports are the real ones (`probes.py`, `health.py`).
 """
 
 from __future__ import annotations
 
+import math
 from functools import partial
 from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
 from perdure.controller.core.state.events import Attached, Event, Reported
+from perdure.protocol.checkpoints import ShardFailure
 from perdure.protocol.faults import Fault, FaultKind
 from perdure.protocol.host.process_id import ProcessId
 from perdure.protocol.messages.controller_agent import (
@@ -26,12 +28,15 @@ from perdure.protocol.messages.controller_agent import (
 from perdure.protocol.names import NO_ROUND, AgentName, slot_name
 from perdure.protocol.reports.position import Operation, Position
 from perdure.protocol.reports.reuse import Reuse
+from perdure.worker_runtime.agent.health.checks import CHECK_INTERVAL_S
+from perdure.worker_runtime.agent.health.returned_ports import STEADY_S, NcclUse
 from perdure.worker_runtime.agent.machine.hang import Limits, RankProgress, check_hang
 
 from .cluster import ALLOCATION_SIZE, RANKS_PER_NODE, Node
 from .daemon import Daemon
 from .errors import MODEL, SCRIPT, fault_of
 from .health import HealthCheck
+from .pair_tester import PairTester
 from .probes import Probes
 from .rounds import SETUP_HANG_S, Round
 
@@ -55,17 +60,20 @@ class Agent:
         self.clock = attempt.clock
         self.node = node
         self.name = AgentName(node.name)
-        self.is_alive = True
         self.cut_off_at: float | None = None
         """Since when no message passes between the agent and the controller; None if they do."""
+        self.reconnected_at = -math.inf
+        self._incarnation = 1
         self._unsent: list[Event] = []
         self._probes = Probes(self)
         self.daemon = Daemon(self)
+        self.pair_tester = PairTester(self)
         self.round: Round | None = None
         self.ranks: list[int] = []
         """The rank of each slot in `round`."""
         self._health = HealthCheck(self.name, node, self.clock)
         self._checked_round = NO_ROUND
+        self._is_check_due = False
         self._left_round = NO_ROUND
         self._directive: Directive | None = None
         self._is_following = False
@@ -78,30 +86,72 @@ class Agent:
         self._hello = Hello(
             PROTOCOL_VERSION, self.name, node.name, node.name, node.address, order, ALLOCATION_SIZE,
             ProcessId(node.name, 1, 1), 0, tuple(self._states), port=PORT, framework="megatron", has_nvml=True,
-            can_probe=True,
+            can_probe=True, pair_backend="nccl",
         )  # fmt: skip
         self.clock.after(LATENCY_S, self._join)
 
-    def send(self, event) -> None:
-        if self.cut_off_at is not None:
+    @property
+    def is_alive(self) -> bool:
+        return not self.node.is_down
+
+    def send(self, event: Event) -> None:
+        if self.cut_off_at is None:
+            self.attempt.controller.decide(event)
+        else:
             self._unsent.append(event)
-        elif self.is_alive:
-            self.attempt.decide(event)
+
+    def cut_off(self, ago_s: float = 0.0) -> None:
+        if self.cut_off_at is None:
+            self.cut_off_at = self.clock.now - ago_s
 
     def reconnect(self) -> None:
-        """Begin a new session after an outage of the network, and deliver the reports that have waited."""
+        """Begin a new session if the network and a controller are there, and deliver the reports that have waited."""
+        controller = self.attempt.controller
+        if self.cut_off_at is None or not controller.is_alive or not self.node.responds(self.clock.now):
+            return
         self.cut_off_at = None
+        self.reconnected_at = self.clock.now
         unsent = self._unsent
         self._unsent = []
-        self.send(Attached(replace(self._hello, slots=tuple(self._states))))
+        self.send(Attached(replace(self._hello, slots=tuple(self._states), incarnation=self._incarnation)))
+        self._incarnation = controller.incarnation
         for event in unsent:
             self.send(event)
+        self._probes.repeat_report()
+        self.daemon.begin_session()
 
     def _join(self) -> None:
         self.send(Attached(self._hello))
         self.send(self._health.report(NO_ROUND))
-        self.daemon.scan()
+        self.daemon.begin_session()
         self.clock.after(FIRST_START_S, partial(self._start, dict.fromkeys(range(RANKS_PER_NODE), 1)))
+        if self.node.gpu_findings or self.node.inactive_ports(self.clock.now):
+            self.check_soon()
+
+    def check_soon(self) -> None:
+        """Run the next of the periodic health checks. Those that can find no change are left out."""
+        if not self._is_check_due:
+            self._is_check_due = True
+            self.clock.after(self.clock.chance.uniform(CHECK_INTERVAL_S / 2, CHECK_INTERVAL_S), self._check)
+
+    def _check(self) -> None:
+        self._is_check_due = False
+        round = self.round
+        is_training = round is not None and round.is_training
+        step = round.pinged_step if is_training else -1
+        self._poll_ports()
+        if update := self._health.update(self._directive.round, step, is_training=is_training):
+            self.send(update)
+        recently_down = self.node.inactive_ports(self.clock.now - STEADY_S - 2 * CHECK_INTERVAL_S)
+        is_returning = any(port.down_until < math.inf for port in recently_down)
+        if is_returning or (self._health.flaps and is_training):
+            self.check_soon()
+
+    def _poll_ports(self) -> None:
+        uses = {}
+        for state in self._in_phase(SlotPhase.RUNNING):
+            uses[state.slot, state.generation] = NcclUse.SETUP if self.round.pinged_step < 0 else NcclUse.TRAINING
+        self._health.poll_ports(uses)
 
     def _change(self, index: int, **changes) -> None:
         state = self._states[index]
@@ -136,6 +186,7 @@ class Agent:
             return
         self._probes.follow(directive)
         self.daemon.follow(directive.daemon_orders)
+        self.pair_tester.follow(directive.pair_test)
         if directive.kill or directive.generations:
             self._replace_processes(directive)
         match directive.phase:
@@ -176,13 +227,21 @@ class Agent:
         round = self.round
         if round is None or round.index != directive.round:
             return
+        round.train_on(directive.called_off)
         for state in self._running_in(round):
-            if directive.hold and state.passed is None:
-                self._change(state.index, passed=round.pinged_step)
+            if directive.hold and (state.passed is None or state.called_off < directive.called_off):
+                self._answer_hold(state, directive)
             if directive.locate and state.position is None:
                 self._locate(state)
         if directive.stop_step > 0:
-            round.stop_after(directive.stop_step)
+            round.stop_after(directive.stop_step, is_tentative=directive.tentative)
+
+    def _answer_hold(self, state: SlotState, directive: Directive) -> None:
+        """Report the last step. Before a tentative stop, a rank writes a small file, which fits into a full quota."""
+        failure, why = self.attempt.life.write_error(self.node) or (None, "")
+        unwritable = why if directive.tentative and failure is not ShardFailure.NO_SPACE else ""
+        passed = self.round.pinged_step
+        self._change(state.index, passed=passed, called_off=directive.called_off, awaits_stop=-1, unwritable=unwritable)
 
     def _enter(self, directive: Directive) -> None:
         self.round = round = self.attempt.round_of(directive)
@@ -192,6 +251,7 @@ class Agent:
             assert (state.phase, state.reuse) == (SlotPhase.AT_BARRIER, Reuse.SINGLE_USE), state
             self._change(state.index, phase=SlotPhase.RUNNING, round=round.index, port=0)
             round.enter(rank, self)
+        self._poll_ports()
 
     def _abort(self, directive: Directive) -> None:
         self._skip_round(directive.round)
@@ -234,6 +294,11 @@ class Agent:
 
     def _running_in(self, round: Round) -> list[SlotState]:
         return [state for state in self._in_phase(SlotPhase.RUNNING) if state.round == round.index]
+
+    def await_stop(self, round: Round) -> None:
+        for state in self._running_in(round):
+            self._change(state.index, awaits_stop=round.step)
+        self._flush()
 
     def return_from(self, round: Round, *, left: bool) -> None:
         for state in self._running_in(round):

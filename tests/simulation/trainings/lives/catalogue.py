@@ -3,23 +3,15 @@
 A defect lasts until the job has left its node and the site has repaired it (`cluster.py`). An outage lasts from a
 minute to half an hour. A new kind needs a subclass of `Incident`, or just a row in `INCIDENTS` or `BUGS`.
 
-Which rank reports a fault, and when, is an assumption. So is one action of the site: it tests a job's nodes after each
-failed attempt, and drains those with a *hidden* defect. It drains no other node, except one that is lost. Two kinds of
-defect are hidden, because a job cannot leave them while the scheduler hands it the same nodes:
-
-1. A bad path with clean ports, if neither the failing ranks nor their errors lead to its node. The site finds it at
-   the first or second test.
-2. A defect of a spare or of its path, if it has ended at most one round before the spare takes the ranks of a node
-   with a defect of the same `component`. The failure then seems to follow the ranks, as a bug would. The site finds
-   the spare's defect at the first test.
+Which rank reports a fault, and when, is an assumption. The site tests and drains no node, so the job gets no help.
 """
 
 from __future__ import annotations
 
 import math
 import signal
-from collections.abc import Callable
-from enum import Enum
+from collections.abc import Callable, Mapping
+from enum import Enum, IntEnum
 from functools import partial
 from random import Random
 from typing import TYPE_CHECKING
@@ -31,7 +23,7 @@ from perdure.protocol.reports.node_health import Damage, HealthFinding, Problem
 from . import errors
 from .cluster import ALLOCATION_SIZE, FULL_RATE, RANKS_PER_NODE, WORLD_SIZE, Node
 from .errors import Error
-from .rounds import Failure, Round, Stage
+from .rounds import FEWER_PORTS_SLOWDOWN, Failure, Round, Stage
 
 if TYPE_CHECKING:
     from .life import Life
@@ -43,9 +35,13 @@ FULL_QUOTA_S = (1800.0, 3 * 3600.0)
 """A full quota lasts until somebody deletes files."""
 STORE_PATIENCE_S = 33.0
 """How long a rank waits for the store before it reports a lost connection."""
+NOTICE_S = 90.0
+"""The most time that the job needs to notice that a node is lost, or that an outage is over."""
 FLAP_INTERVAL_S = (60.0, 1200.0)
-DEGRADED_SLOWDOWN = 1.25
-"""The step time of a job with a port at a quarter of its rate, relative to the usual one."""
+STRAGGLER_SLOWDOWN = 1.6
+AILING_S = (1800.0, 6 * 3600.0)
+"""How long a GPU that asks for a reset goes on working."""
+EXTRA_WORK_S = (600.0, 3 * 3600.0)
 
 NETWORK = "the network"
 GPU_SETUP = "the set-up of the GPUs or of NCCL"
@@ -56,6 +52,17 @@ OUT_OF_MEMORY = ExitRecord(-signal.SIGKILL, oom=True)
 CRASHED = ExitRecord(-signal.SIGSEGV, stderr="Fatal Python error: Segmentation fault")
 
 
+class Harm(IntEnum):
+    """What a node does to a training that has ranks there."""
+
+    NONE = 0
+    MINOR = 1
+    SLOWS = 2
+    RISKS = 3
+    """The training advances, but loses steps sooner or later."""
+    STOPS = 4
+
+
 class Incident:
     """One occurrence of a kind of incident. The constructor draws its details."""
 
@@ -63,10 +70,11 @@ class Incident:
     """Its name in `INCIDENTS` or `BUGS`."""
     node: Node | None = None
     """The node that has it, if it belongs to one."""
-    misleads = False
-    """Whether the job may exclude one healthy node for it, because it looks like a defect of that node."""
+    harm = Harm.STOPS
     component = ""
     """What is broken, if other kinds of incident can break it too."""
+    options: Mapping[str, object] = {}
+    """The settings without which the job does nothing about it."""
     is_outage = False
     is_free = False
     """Whether `num_in_job_restarts` does not count the restart that it causes."""
@@ -74,9 +82,8 @@ class Incident:
     must_cost_no_requeue = False
     write_error: tuple[ShardFailure, str] | None = None
     """What a write to `save` gets, on its node or on all."""
-    tests_to_find: int | None = None
-    """For a hidden defect, how many more of the site's tests it takes to find it."""
     slowdown = 1.0
+    began_at = math.inf
     ends_at = math.inf
 
     def __init__(self, chance: Random) -> None:
@@ -106,11 +113,33 @@ class Incident:
         """Whether the node's calls to the shared file system block until `ends_at`."""
         return False
 
-    def is_defect_of(self, node: Node) -> bool:
-        return node is self.node
+    def interrupts(self, node: Node) -> bool:
+        """Whether the job learns of it without any rank's help, and ends a round that has ranks on the node."""
+        return False
 
-    def looks_like(self, other: Incident) -> bool:
-        return (self.component or self.kind) == (other.component or other.kind)
+    def denies_context(self, index: int) -> bool:
+        """Whether a new process gets no context on this GPU of the node."""
+        return False
+
+    def breaks_nccl(self, node: Node) -> bool:
+        """Whether NCCL's set-up fails on the node, with an error that is not of the network."""
+        return False
+
+    def blocks_path(self, nodes: list[Node], rail: int) -> bool:
+        """Whether new processes on these two nodes cannot exchange data over `rail`, although it has active ports."""
+        return False
+
+    def overlaps(self, outage: Incident) -> bool:
+        """Whether this incident, which has begun before the end of a brief `outage`, adds to what the job sees."""
+        return False
+
+    def slow_ranks(self, round: Round) -> list[int]:
+        """Return the ranks whose own work takes `slowdown` times as long. A slow network shows on no rank."""
+        return []
+
+    def implicates(self, node: Node) -> bool:
+        """Whether the failures in the present attempt would look the same if this healthy node were the cause."""
+        return False
 
     def own_rank(self, round: Round) -> int:
         return round.ranks_on(self.node)[self.index]
@@ -141,6 +170,32 @@ class SetupDefect(Incident):
             return Failure(self._delay_s, dict.fromkeys(round.ranks_on(self.node), self._error))
         return None
 
+    def denies_context(self, index: int) -> bool:
+        return self._stage is Stage.DEVICE
+
+    def breaks_nccl(self, node: Node) -> bool:
+        return node is self.node and self.component == GPU_SETUP
+
+    def blocks_path(self, nodes: list[Node], rail: int) -> bool:
+        return self.component == NETWORK
+
+
+class MissingMounts(Incident):
+    """Two or three nodes lose the mount of the code at once, which their next processes notice."""
+
+    def begin(self, life: Life, node: Node) -> None:
+        others = [other for other in life.scheduler.allocation if other is not node and not other.is_down]
+        self.node = node
+        self._nodes = [node, *self.chance.sample(others, self.chance.choice((1, 2)))]
+        for each in self._nodes:
+            each.defects.append(self)
+
+    def failure(self, round: Round) -> Failure | None:
+        if round.stage is not Stage.IMPORT:
+            return None
+        lacking = [node for node in self._nodes if self in node.defects]
+        return Failure(raised=dict.fromkeys(round.ranks_on(*lacking), errors.NO_MODULE))
+
 
 class StaleMount(Incident):
     """The node's mount of the data is stale, for the running loaders and for new processes."""
@@ -159,6 +214,7 @@ class StaleMount(Incident):
 class ReadOnlyMount(Incident):
     """The node's mount of `save` has turned read-only. Its ranks train on, but their saves fail."""
 
+    harm = Harm.RISKS
     is_free = True
     write_error = (ShardFailure.REFUSED, "EROFS: Read-only file system")
 
@@ -181,23 +237,79 @@ class BrokenGpu(Incident):
         error = errors.NO_DEVICE if round.stage is Stage.DEVICE else self._error
         return Failure(raised={self.own_rank(round): error})
 
+    def denies_context(self, index: int) -> bool:
+        return index == self.index and self.harm is Harm.STOPS
+
+    def interrupts(self, node: Node) -> bool:
+        return node is self.node and self.harm is Harm.STOPS
+
+
+class AilingGpu(BrokenGpu):
+    """A GPU asks for a reset. It works for some hours, and then falls off the bus."""
+
+    harm = Harm.RISKS
+
+    def __init__(self, chance: Random) -> None:
+        super().__init__(chance, 79, Damage.FATAL, errors.LAUNCH_FAILURE)
+        self._request = HealthFinding(Problem.BROKEN_GPU, f"GPU {self.index} needs a reset", self.index)
+        self._works_s = chance.uniform(*AILING_S)
+
+    def begin(self, life: Life, node: Node) -> None:
+        Incident.begin(self, life, node)
+        node.gpu_findings.append(self._request)
+        self._fails_at = life.clock.now + self._works_s
+
+    def failure(self, round: Round) -> Failure | None:
+        if round.clock.now < self._fails_at:
+            round.clock.at(self._fails_at, round.life.strike)
+            return None
+        if self.harm is Harm.RISKS:
+            self.harm = Harm.STOPS
+            self.node.gpu_findings.remove(self._request)
+            self.node.gpu_findings.append(self._finding)
+        return super().failure(round)
+
+
+class PendingRemapping(Incident):
+    """A GPU has a row of memory that its next reset replaces. It keeps working."""
+
+    harm = Harm.MINOR
+    options = {"preventive_moves": "all"}
+
+    def begin(self, life: Life, node: Node) -> None:
+        super().begin(life, node)
+        text = f"GPU {self.index} has a pending row remapping"
+        node.gpu_findings.append(HealthFinding(Problem.MINOR, text, self.index))
+
+
+class SlowGpu(Incident):
+    """A GPU is throttled, and no check shows that."""
+
+    harm = Harm.SLOWS
+    slowdown = STRAGGLER_SLOWDOWN
+
+    def slow_ranks(self, round: Round) -> list[int]:
+        return [self.own_rank(round)]
+
 
 class FailingRank(Incident):
     """One rank of the node raises an error, dies or, with neither, hangs. It does so whenever it runs a step."""
 
     def __init__(self, chance: Random, error: Error | None = None, exit: ExitRecord | None = None) -> None:
         super().__init__(chance)
-        self._error = error
-        self._exit = exit
+        self.error = error
+        self.exit = exit
 
     def failure(self, round: Round) -> Failure | None:
         if round.stage not in (Stage.FIRST_STEP, Stage.STEP):
             return None
-        return _failure_of([self.own_rank(round)], self._error, self._exit)
+        return _failure_of([self.own_rank(round)], self.error, self.exit)
 
 
 class PassingFault(FailingRank):
     """The same, but only once."""
+
+    harm = Harm.NONE
 
     def failure(self, round: Round) -> Failure | None:
         failure = super().failure(round)
@@ -222,16 +334,32 @@ class LostNode(Incident):
     is_free = True
 
     def begin(self, life: Life, node: Node) -> None:
-        controllers_node, *others = life.scheduler.allocation
-        if node is controllers_node:  # the other simulations cover a failover of the controller
-            node = next(other for other in others if not other.is_down)
+        node = self._choose(life, node)
         super().begin(life, node)
-        node.is_down = True
         life.attempt.lose(node)
+
+    def _choose(self, life: Life, node: Node) -> Node:
+        controllers_node = life.attempt.controller.node
+        others = (other for other in (node, *life.scheduler.allocation) if other is not controllers_node)
+        return next(other for other in others if not other.is_down)
+
+    def interrupts(self, node: Node) -> bool:
+        return node is self.node
+
+    def overlaps(self, outage: Incident) -> bool:
+        return self.began_at > outage.began_at - NOTICE_S
 
     def failure(self, round: Round) -> Failure | None:
         sender = _sender_to(round, self.node)
         return Failure(NCCL_ERROR_S, {round.ranks_on(sender)[self.index]: errors.retries_exceeded(self.node.address)})
+
+
+class LostController(LostNode):
+    """The same for the node of the controller, or for any node while the job has none."""
+
+    def _choose(self, life: Life, node: Node) -> Node:
+        controller = life.attempt.controller
+        return controller.node if controller.is_alive else node
 
 
 def _failure_of(ranks: list[int], error: Error | None, exit: ExitRecord | None) -> Failure:
@@ -299,37 +427,65 @@ class BadLink(Incident):
 class BadPath(BadLink):
     """A bad cable, switch port or route behind an active port. It affects all senders, or only one."""
 
-    misleads = True
-
     def __init__(self, chance: Random, reporter: Reporter, error_of: Callable[[str], Error]) -> None:
         super().__init__(chance, reporter, error_of)
         self._has_one_sender = chance.random() < 0.25
         self._sender: Node | None = None
-        is_unnamed = reporter is Reporter.SENDER and error_of is _without_address
-        if reporter is Reporter.NOBODY or is_unnamed:
-            self.tests_to_find = chance.choice((1, 2))
+        self._senders: dict[Node, int] = {}
+        """The other end of each failure, with the number of its attempt."""
+        self._attempt = 0
 
     def _between(self, round: Round, sender: Node) -> Failure | None:
         if self._has_one_sender:
             sender = self._sender = self._sender or sender
         if sender not in round.nodes:
             return None
+        self._attempt = self._senders[sender] = round.attempt.number
         return super()._between(round, sender)
+
+    def implicates(self, node: Node) -> bool:
+        return self._senders.get(node) == self._attempt
+
+    def blocks_path(self, nodes: list[Node], rail: int) -> bool:
+        return rail == self.index and (not self._has_one_sender or self._sender in nodes)
 
 
 class DeadPort(BadLink):
-    """The port goes down, and no other rail reaches its GPUs."""
+    """The port goes down. That ends the round, and new processes use the node's other port."""
+
+    harm = Harm.SLOWS
 
     def __init__(self, chance: Random) -> None:
         super().__init__(chance, chance.choice(list(Reporter)), errors.retries_exceeded)
 
     def begin(self, life: Life, node: Node) -> None:
         super().begin(life, node)
-        node.ports[self.index].go_down()
+        node.ports[self.index].go_down(self)
+
+    def failure(self, round: Round) -> Failure | None:
+        if self.node.ports[self.index] in round.skipped_ports:
+            return None
+        return super().failure(round)
+
+
+class DeadPorts(DeadPort):
+    """All ports of the node go down, so its new processes fail too."""
+
+    harm = Harm.STOPS
+
+    def begin(self, life: Life, node: Node) -> None:
+        Incident.begin(self, life, node)
+        for port in node.ports:
+            port.go_down(self)
+
+    def failure(self, round: Round) -> Failure | None:
+        return BadLink.failure(self, round)
 
 
 class FlappingPort(BadLink):
     """The port goes down at intervals, and is up again when the round has failed."""
+
+    harm = Harm.RISKS
 
     def __init__(self, chance: Random) -> None:
         super().__init__(chance, Reporter.BOTH, errors.retries_exceeded)
@@ -356,7 +512,8 @@ class FlappingPort(BadLink):
 class DegradedPort(Incident):
     """The port has a quarter of its rate, which slows every step."""
 
-    slowdown = DEGRADED_SLOWDOWN
+    harm = Harm.SLOWS
+    slowdown = FEWER_PORTS_SLOWDOWN
 
     def begin(self, life: Life, node: Node) -> None:
         super().begin(life, node)
@@ -382,6 +539,9 @@ class Outage(Incident):
         self.ends_at = life.clock.now + self.lasts_s
         life.site_incidents.append(self)
 
+    def overlaps(self, outage: Incident) -> bool:
+        return isinstance(self, type(outage)) and self.ends_at > outage.began_at - NOTICE_S
+
 
 class FabricOutage(Outage):
     """A spine switch reboots. The ports stay active, and each node gets an error about its neighbour.
@@ -396,7 +556,9 @@ class FabricOutage(Outage):
     def failure(self, round: Round) -> Failure | None:
         if round.stage not in (Stage.CONNECT, Stage.FIRST_STEP, Stage.STEP):
             return None
-        peers = round.nodes
+        peers = self._unreachable(round)
+        if not peers:
+            return None
         if self._most_reporters is not None:
             peers = self.chance.sample(peers, self.chance.randint(1, self._most_reporters))
         raised = {}
@@ -407,14 +569,26 @@ class FabricOutage(Outage):
             raised |= dict.fromkeys(round.ranks_on(_sender_to(round, peer)), error)
         return Failure(NCCL_ERROR_S, raised)
 
+    def _unreachable(self, round: Round) -> list[Node]:
+        return round.nodes
+
+    def blocks_path(self, nodes: list[Node], rail: int) -> bool:
+        return True
+
 
 class LeafOutage(FabricOutage):
-    """The leaf switch of one rail reboots, so one port of every node is down meanwhile."""
+    """The leaf switch of one rail reboots, so one port of every node is down meanwhile. New processes skip it."""
 
     def begin(self, life: Life, node: Node) -> None:
         super().begin(life, node)
         for each in life.scheduler.pool:
-            each.ports[self.index].go_down(until=self.ends_at)
+            each.ports[self.index].go_down(self)
+
+    def _unreachable(self, round: Round) -> list[Node]:
+        return [node for node in round.nodes if node.ports[self.index] not in round.skipped_ports]
+
+    def blocks_path(self, nodes: list[Node], rail: int) -> bool:
+        return False
 
 
 class SilentOutage(Outage):
@@ -422,6 +596,9 @@ class SilentOutage(Outage):
 
     def failure(self, round: Round) -> Failure | None:
         return Failure() if round.stage in (Stage.CONNECT, Stage.FIRST_STEP, Stage.STEP) else None
+
+    def blocks_path(self, nodes: list[Node], rail: int) -> bool:
+        return True
 
 
 class ImexOutage(Outage):
@@ -440,9 +617,12 @@ class ImexOutage(Outage):
         super().begin(life, node)
         self._nodes = life.scheduler.allocation[: self.chance.choice((4, 8, 17))]
 
-    def is_defect_of(self, node: Node) -> bool:
+    def implicates(self, node: Node) -> bool:
         """After a requeue, the job may have only one or two of the nodes. Their own daemons fail, as in a defect."""
         return node in self._failing and len(self._failing) <= 2
+
+    def breaks_nccl(self, node: Node) -> bool:
+        return node in self._nodes
 
     def failure(self, round: Round) -> Failure | None:
         ranks = round.ranks_on(*self._nodes)
@@ -468,6 +648,8 @@ class FileServerOutage(Outage):
         self._has_checkpoints = has_checkpoints
         self._reason = chance.choice(errors.SERVER_ERRORS)
         self._ranks_that_open = chance.choice((0, 1, WORLD_SIZE))
+        self._failing: dict[int, set[Node]] = {}
+        """The nodes that have had the error, by the number of the attempt."""
 
     def begin(self, life: Life, node: Node) -> None:
         super().begin(life, node)
@@ -475,7 +657,18 @@ class FileServerOutage(Outage):
             life.storage.error = self._reason
             life.storage.returns_at = self.ends_at
 
+    def implicates(self, node: Node) -> bool:
+        """If only rank 0 has had the error, and on one node, that may have a stale mount."""
+        return self._failing[max(self._failing)] == {node}
+
     def failure(self, round: Round) -> Failure | None:
+        failure = self._failure(round)
+        if failure is not None:
+            nodes = self._failing.setdefault(round.attempt.number, set())
+            nodes.update(round.agents[rank].node for rank in failure.raised)
+        return failure
+
+    def _failure(self, round: Round) -> Failure | None:
         ranks = range(round.size)
         if round.stage is Stage.DATASET and self._ranks_that_open:
             return Failure(raised=dict.fromkeys(range(self._ranks_that_open), errors.dataset_error(self._reason)))
@@ -515,22 +708,16 @@ class StalledFileSystem(Outage):
 
 
 class StalledClient(StalledFileSystem):
-    """The same on one node. The job may take that for a defect if another round has failed there too."""
+    """The same on one node."""
 
     must_cost_no_restart = False
-    _earlier_strikes = 0
-    """The rounds that earlier incidents of the node have ended."""
 
     def begin(self, life: Life, node: Node) -> None:
         super().begin(life, node)
         self.node = node
-        self._earlier_strikes = sum(incident.strikes for incident in life.incidents if incident.node is node)
 
     def stalls(self, node: Node) -> bool:
         return node is self.node
-
-    def is_defect_of(self, node: Node) -> bool:
-        return node is self.node and self._earlier_strikes + self.strikes > 1
 
 
 class EthernetOutage(Outage):
@@ -557,14 +744,16 @@ class EthernetOutage(Outage):
 
     def begin(self, life: Life, node: Node) -> None:
         super().begin(life, node)
-        others = [other for other in life.scheduler.allocation[1:] if not other.is_down]
+        controllers_node = life.attempt.controller.node
+        others = [other for other in life.scheduler.allocation if other is not controllers_node and not other.is_down]
         first = self.position % (len(others) - self._count + 1)
         self._nodes = others[first : first + self._count]
         if self._has_controller:
             self._nodes = others[self._count - 1 :]
-        for each in self._nodes:
-            each.silent_until = self.ends_at
         life.attempt.cut_off(self._nodes, self.ends_at)
+
+    def interrupts(self, node: Node) -> bool:
+        return node in self._nodes
 
     def failure(self, round: Round) -> Failure | None:
         ranks = round.ranks_on(*self._nodes)
@@ -619,26 +808,70 @@ class UnreadableCheckpoint(Incident):
 # ---- the program --------------------------------------------------------------------------------------------------
 
 
+class ExtraWork(Incident):
+    """For up to three hours, the data gives one rank more work, on whichever node it runs."""
+
+    slowdown = STRAGGLER_SLOWDOWN
+
+    def begin(self, life: Life, node: Node) -> None:
+        self.ends_at = life.clock.now + self.chance.uniform(*EXTRA_WORK_S)
+        self._rank = self.chance.randrange(WORLD_SIZE)
+        life.site_incidents.append(self)
+
+    def slow_ranks(self, round: Round) -> list[int]:
+        return [self._rank]
+
+
 class Bug(Incident):
     """In step `step`, `count` ranks raise an error, die or, with neither, hang. That happens on any nodes."""
+
+    ends_a_step = True
+    _most_implicated = 1
 
     def __init__(self, chance: Random, count: int, error: Error | None = None, exit: ExitRecord | None = None) -> None:
         super().__init__(chance)
         self.step = 0
-        self.misleads = count == 1  # only other nodes can show that the rank's node is not the cause
-        self._failure = _failure_of(chance.sample(range(WORLD_SIZE), count), error, exit)
+        self.error = error
+        self.exit = exit
+        self._ranks = chance.sample(range(WORLD_SIZE), count)
+        self._nodes: dict[Node, int] = {}
+        """The nodes on which it has struck, each with the number of the last such attempt."""
 
     def __repr__(self) -> str:
         return f"{self.kind} in step {self.step}"
 
-    def failure(self, round: Round) -> Failure:
-        return self._failure
+    def failure(self, round: Round) -> Failure | None:
+        self._nodes |= {round.agents[rank].node: round.attempt.number for rank in self._ranks}
+        return _failure_of(self._ranks, self.error, self.exit)
+
+    def implicates(self, node: Node) -> bool:
+        """Only another node can show that the node of a single rank is not the cause."""
+        attempt = max(self._nodes.values())
+        nodes = [each for each in self._nodes if self._nodes[each] == attempt]
+        return len(self._ranks) == 1 and node in nodes and len(nodes) <= self._most_implicated
+
+
+class ImportBug(Bug):
+    """Once the training has reached `step`, a module that one rank imports is removed from the environment."""
+
+    ends_a_step = False
+    _most_implicated = 2
+    """A mount often fails on several nodes at once, so the spare proves nothing."""
+
+    def __init__(self, chance: Random) -> None:
+        super().__init__(chance, 1, errors.NO_MODULE)
+
+    def failure(self, round: Round) -> Failure | None:
+        if round.stage is not Stage.IMPORT or round.life.furthest_step < self.step:
+            return None
+        return super().failure(round)
 
 
 # ---- the catalogue ------------------------------------------------------------------------------------------------
 
 INCIDENTS: dict[str, Callable[[Random], Incident]] = {
     "dead port": DeadPort,
+    "all ports of a node are dead": DeadPorts,
     "flapping port": FlappingPort,
     "degraded port": DegradedPort,
     "bad path, both ends report": partial(BadPath, reporter=Reporter.BOTH, error_of=errors.retries_exceeded),
@@ -668,6 +901,7 @@ INCIDENTS: dict[str, Callable[[Random], Incident]] = {
     "a node lacks the mount of the code": partial(
         SetupDefect, stage=Stage.IMPORT, error=errors.NO_MODULE, component=MOUNT
     ),
+    "several nodes lack the mount of the code": MissingMounts,
     "a node lacks the mount of the data": partial(
         SetupDefect, stage=Stage.DATASET, error=errors.NO_DATA, component=MOUNT
     ),
@@ -689,10 +923,16 @@ INCIDENTS: dict[str, Callable[[Random], Incident]] = {
     "the clock jumps": ClockJump,
     "Xid 79": partial(BrokenGpu, xid=79, damage=Damage.FATAL, error=errors.LAUNCH_FAILURE),
     "uncorrectable ECC error": partial(BrokenGpu, xid=48, damage=Damage.MEMORY, error=errors.ECC_ERROR),
+    "a GPU asks for a reset": AilingGpu,
+    "a GPU has a pending row remapping": PendingRemapping,
+    "a GPU is slow": SlowGpu,
+    "a rank has more work": ExtraWork,
+    "the script raises an error on one node": partial(FailingRank, error=errors.OWN_ERROR),
     "another process fills a GPU": partial(FailingRank, error=errors.FILLED_GPU),
     "a node's rank keeps hanging": FailingRank,
     "a node's rank cannot be killed": StuckRank,
     "lost node": LostNode,
+    "the controller's node is lost": LostController,
     "a rank is killed once": partial(PassingFault, exit=KILLED),
     "a rank hangs once": PassingFault,
 }
@@ -700,10 +940,13 @@ INCIDENTS: dict[str, Callable[[Random], Incident]] = {
 BUGS: dict[str, Callable[[Random], Bug]] = {
     "bug: ValueError on one rank": partial(Bug, count=1, error=errors.BAD_SAMPLE),
     "bug: KeyError on one rank": partial(Bug, count=1, error=errors.KEY_ERROR),
+    "bug: RuntimeError on one rank": partial(Bug, count=1, error=errors.OWN_ERROR),
     "bug: RuntimeError on all ranks": partial(Bug, count=WORLD_SIZE, error=errors.SHAPE_ERROR),
     "bug: TypeError on all ranks": partial(Bug, count=WORLD_SIZE, error=errors.TYPE_ERROR),
     "bug: device-side assert": partial(Bug, count=1, error=errors.DEVICE_SIDE_ASSERT),
     "bug: crash of one rank": partial(Bug, count=1, exit=CRASHED),
+    "bug: several ranks run out of host memory": partial(Bug, count=3, exit=OUT_OF_MEMORY),
+    "bug: an import fails on one rank": ImportBug,
     "bug: hang of one rank": partial(Bug, count=1),
     "bug: all ranks hang in one collective": partial(Bug, count=0),
 }

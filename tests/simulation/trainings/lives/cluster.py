@@ -23,19 +23,23 @@ REPAIR_S = 86_400.0
 FULL_RATE = 400
 
 
-@dataclass
+@dataclass(eq=False)
 class Port:
     """An InfiniBand port. `rate` is in Gb/s. From `flaps_since` on, it goes down briefly every `flap_interval_s`."""
 
     rate: int = FULL_RATE
     down_until: float = 0.0
+    cause: Incident | None = None
+    """The incident that keeps it down until then."""
     link_downs: int = 0
     """How often `go_down` was called."""
     flaps_since: float = math.inf
     flap_interval_s: float = math.inf
 
-    def go_down(self, until: float = math.inf) -> None:
-        self.down_until = max(self.down_until, until)
+    def go_down(self, cause: Incident) -> None:
+        if cause.ends_at > self.down_until:
+            self.down_until = cause.ends_at
+            self.cause = cause
         self.link_downs += 1
 
     def count_flaps(self, now: float) -> int:
@@ -55,7 +59,7 @@ class Node:
     defects: the incidents that last until it is repaired.
     ports: that of each GPU.
     gpu_findings: what NVML shows.
-    is_down: the scheduler does not hand it out, because it is lost or the site has drained it.
+    is_down: the scheduler does not hand it out, because it is lost.
     silent_until: when its Ethernet works again. Slurm hands out no node that does not respond.
     released_at: when the job has last held it.
     """
@@ -71,6 +75,12 @@ class Node:
 
     def __repr__(self) -> str:
         return self.name
+
+    def responds(self, now: float) -> bool:
+        return not self.is_down and now >= self.silent_until
+
+    def inactive_ports(self, now: float) -> list[Port]:
+        return [port for port in self.ports if now < port.down_until]
 
     def repair(self) -> None:
         self.defects.clear()

@@ -24,6 +24,7 @@ from perdure.protocol.checkpoints import (
     WriteTestResult,
 )
 from perdure.protocol.training import TrainingRecord, TrainingScan
+from perdure.worker_runtime.agent.daemon_link import DURABLE_SCANNERS
 
 from .cluster import WORLD_SIZE
 
@@ -59,6 +60,8 @@ class Daemon:
         self._storage = self._life.storage
         self._orders = DaemonOrders()
         self._done: set[object] = set()
+        self._local: dict[tuple[SaveId, int], SaveReport] = {}
+        """The shards on the node's local tier, by checkpoint and rank."""
         self._write_test: WriteTest | None = None
         self._is_blocked = False
 
@@ -66,24 +69,31 @@ class Daemon:
     def _is_outage(self) -> bool:
         return self._clock.now < self._storage.returns_at
 
-    def scan(self) -> None:
+    def begin_session(self) -> None:
+        """A new session repeats the orders, and their results."""
+        self._done.clear()
+        self._write_test = None
+        self._scan()
+
+    def _scan(self) -> None:
         """Report the inventory, or wait for the storage. As in a real job, only the first daemons scan `save`."""
         agent = self._agent
         storage = self._storage
         if (until := self._life.stalled_until(agent.node)) > self._clock.now:
-            self._clock.at(until, self.scan)
+            self._clock.at(until, self._scan)
             return
         if self._is_outage:
             problem = UnusableDirectory(Tier.DURABLE, storage.error, is_outage=True)
             agent.send(DirectoriesUnwritable(agent.name, (problem,)))
-            self._clock.at(storage.returns_at, self.scan)
+            self._clock.at(storage.returns_at, self._scan)
             return
         address = f"tcp://{agent.node.address}"
-        if agent is not agent.attempt.agents[0]:
-            agent.send(InventoryReceived(agent.name, address, (), durable=False, training=TrainingScan(TRAINING_ID)))
+        local = tuple(self._local.values())
+        if agent.attempt.agents.index(agent) >= DURABLE_SCANNERS:
+            agent.send(InventoryReceived(agent.name, address, local, durable=False, training=TrainingScan(TRAINING_ID)))
             return
         scan = TrainingScan(TRAINING_ID, SAVE, SAVE, storage.record, lacks_tracker=storage.record is None)
-        reports = tuple(map(_committed, storage.committed.values()))
+        reports = (*map(_committed, storage.committed.values()), *local)
         agent.send(InventoryReceived(agent.name, address, reports, training=scan))
 
     def write(self, save: SaveId, tier: Tier, ranks: list[int], *, is_last: bool) -> None:
@@ -95,7 +105,10 @@ class Daemon:
         if tier is Tier.DURABLE and (error := self._life.write_error(self._agent.node)):
             failure, why = error
             return SaveReport(save, SaveEvent.FAILED, tier, rank, node, WORLD_SIZE, why=why, failure=failure)
-        return SaveReport(save, SaveEvent.WRITTEN, tier, rank, node, WORLD_SIZE, SHARD_BYTES, bytes([rank]))
+        report = SaveReport(save, SaveEvent.WRITTEN, tier, rank, node, WORLD_SIZE, SHARD_BYTES, bytes([rank]))
+        if tier is Tier.LOCAL:
+            self._local[save, rank] = report
+        return report
 
     def follow(self, orders: DaemonOrders) -> None:
         self._orders = orders
@@ -118,7 +131,8 @@ class Daemon:
 
     def _follow_after_stall(self) -> None:
         self._is_blocked = False
-        self.follow(self._orders)
+        if self._agent.is_alive:
+            self.follow(self._orders)
 
     def _test_writing(self, test: WriteTest | None) -> None:
         self._write_test = test
@@ -137,6 +151,7 @@ class Daemon:
                 committed[save.step] = save
                 return _committed(save)
             case Prune(tier=Tier.LOCAL):
+                self._local = {shard: report for shard, report in self._local.items() if report.save != save}
                 return SaveReport(save, SaveEvent.PRUNED, Tier.LOCAL, node=self._node)
             case Prune():
                 if committed.get(save.step) == save:

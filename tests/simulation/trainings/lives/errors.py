@@ -196,5 +196,6 @@ SHAPE_ERROR = Error(
     IN_MODEL,
 )
 BAD_SAMPLE = Error("ValueError", "a document has no tokens", IN_MODEL)
+OWN_ERROR = Error("RuntimeError", "the tokenizer's cache has a wrong checksum", IN_MODEL)
 KEY_ERROR = Error("KeyError", "loss_mask", IN_MODEL)
 TYPE_ERROR = Error("TypeError", "unsupported operand type(s) for /: 'NoneType' and 'int'", IN_MODEL)

@@ -52,6 +52,10 @@ class Probes:
         if directive.probe or self._held is not None:
             self._review()
 
+    def repeat_report(self) -> None:
+        self._probes.repeat_report()
+        self._review()
+
     def may_expire(self, again: Callable[[], None], *, anew_s: float) -> bool:
         """Return whether a timeout counts. If not, call `again` after the inquiry, or `anew_s` after a stall."""
         if self._probes.may_expire(self._clock.now):

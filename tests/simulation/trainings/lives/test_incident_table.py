@@ -6,7 +6,7 @@
 import math
 import re
 from enum import Enum
-from itertools import product
+from itertools import pairwise, product
 
 import pytest
 
@@ -29,6 +29,7 @@ def kinds(pattern: str) -> list[str]:
 HIDDEN_PATHS = kinds("^bad path, (all ranks hang|the sender reports no peer)")
 ROWS = {
     "Dead port": ["dead port"],
+    "All ports of a node are dead": ["all ports of a node are dead"],
     "Flapping port": ["flapping port"],
     "Slow port": ["degraded port"],
     "Bad path behind active ports": [
@@ -39,25 +40,36 @@ ROWS = {
     "Outage of the fabric or of IMEX": kinds("^outage of (the fabric|IMEX)"),
     "Several nodes go silent": ["several nodes go silent"],
     "Lost node": ["lost node"],
+    "The controller's node is lost": ["the controller's node is lost"],
     "Outage of a file server": kinds("^outage of .* file server"),
     "The file system stalls": ["the file system stalls"],
     "The file system stalls on one node": ["the file system stalls on one node"],
-    "Missing or stale mount": kinds("lacks the mount|stale file handle"),
+    "Missing or stale mount": kinds("lacks? the mount|stale file handle"),
     "A node cannot write": ["a node cannot write checkpoints"],
     "Full quota": ["the quota is full"],
     "Unreadable checkpoint": ["one checkpoint is unreadable"],
     "Faulty GPU": ["Xid 79", "uncorrectable ECC error"],
+    "A GPU asks for a reset": ["a GPU asks for a reset"],
+    "Slow GPU": ["a GPU is slow"],
+    "The script raises an error on one node": ["the script raises an error on one node"],
     "Another process fills a GPU": ["another process fills a GPU"],
     "A node runs out of host memory": ["a node runs out of host memory"],
     "A node's rank keeps hanging": ["a node's rank keeps hanging"],
     "A rank cannot be killed": ["a node's rank cannot be killed"],
-    "Bug that raises or crashes": kinds("^bug: (.*Error|crash)"),
+    "Bug that raises or crashes": kinds("^bug: (.*Error|crash|several)"),
     "Bug that trips a device-side assert": ["bug: device-side assert"],
     "Bug that hangs": kinds("^bug: .*hang"),
 }
 """The first cell of each row, and the kinds of incident that it stands for."""
-PASSING = ["the clock jumps", "a rank is killed once", "a rank hangs once"]
-"""These do not last, so they have no row."""
+UNLISTED = [
+    "the clock jumps",
+    "a rank is killed once",
+    "a rank hangs once",
+    "a rank has more work",
+    "a GPU has a pending row remapping",
+    "bug: an import fails on one rank",
+]
+"""These do not last, do no harm or come from a change of the environment, so they have no row."""
 
 
 class Outcome(Enum):
@@ -104,13 +116,20 @@ class WatchedLife(Life):
             return Outcome.ENDS
         failed = [round for round in self.rounds if round.cause is self.incident]
         if not failed:
-            return Outcome.TRAINS_ON
+            return Outcome.SPARE if self._has_moved() else Outcome.TRAINS_ON
         first = failed[0]
         later = self.rounds[self.rounds.index(first) + 1 :]
         recovered = next(round for round in later if round in self.productive_rounds)
         if recovered.attempt is first.attempt:
             return Outcome.RESTARTS if set(recovered.nodes) == set(first.nodes) else Outcome.SPARE
         return Outcome.REQUEUE_WITHOUT if self.incident.node in self.scheduler.excluded else Outcome.REQUEUE
+
+    def _has_moved(self) -> bool:
+        """Whether the ranks have left the incident's node in the attempt in which the incident has begun."""
+        node = self.incident.node
+        attempt = [round for round in self.rounds if round.began_at < self.incident.began_at][-1].attempt
+        rounds = (round for round in self.rounds if round.attempt is attempt)
+        return any(node in before.nodes and node not in after.nodes for before, after in pairwise(rounds))
 
 
 def describe(lives: list[WatchedLife]) -> str:
@@ -134,7 +153,7 @@ def cells_of(row: str) -> list[str]:
 
 def test_each_lasting_incident_has_one_row() -> None:
     listed = [kind for row in ROWS.values() for kind in row]
-    assert sorted([*listed, *PASSING]) == sorted([*INCIDENTS, *BUGS])
+    assert sorted([*listed, *UNLISTED]) == sorted([*INCIDENTS, *BUGS])
     _header, *rows = re.findall(r"^\| (.+?) \|", PAGE.read_text(), re.MULTILINE)
     assert rows == list(ROWS)
 
