@@ -302,6 +302,26 @@ def _mesh_key(mesh: DeviceMesh) -> Hashable:
     return (tuple(ranks.shape), tuple(cast("list[int]", ranks.flatten().tolist())))  # pyright: ignore[reportUnknownMemberType]
 
 
+def joined(first: Flat, second: Flat) -> Flat:
+    """Return the result of `flatten` for the entries of two states that have no key and no memory in common."""
+    root = first.containers[()]
+    root = root._replace(keys=root.keys + second.containers[()].keys)
+    containers = first.containers | second.containers | {(): root}
+    entries, values, _, ties = (
+        own + other for own, other in zip(cast("Any", first.signature), cast("Any", second.signature), strict=True)
+    )
+    return Flat(
+        tensors=first.tensors | second.tensors,
+        local=first.local | second.local,
+        values=first.values | second.values,
+        paths=first.paths | second.paths,
+        containers=containers,
+        ties=first.ties | second.ties,
+        signature=(entries, values, tuple(containers.items()), ties),
+        wrappers=first.wrappers | second.wrappers,
+    )
+
+
 def flatten(state: Mapping[Any, object]) -> Flat:
     """Flatten a state. Raises UnsavableState for unsupported entries, duplicate names and cycles."""
     # Any object may arrive here: users call it through `save`.

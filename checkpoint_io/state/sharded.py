@@ -15,7 +15,7 @@ from torch import Tensor
 from ..format.extra_files import EXTRA_FILES
 from ..format.pieces import COMMON, CONTAINERS, PIECES, PiecePlace, piece_name
 from .dtensors import is_dtensor
-from .flatten import MEGATRON, Flat, OneValue, flatten, is_one_value
+from .flatten import MEGATRON, Flat, OneValue, flatten, is_one_value, joined
 from .kinds import UnsavableState
 from .statefuls import unwrapped
 
@@ -36,6 +36,19 @@ class _Entry(NamedTuple):
     built: Any
 
 
+class KeptEntries:
+    """Stands for a container of sharded entries in the states of several saves, so that it is examined only once."""
+
+    def __init__(self, container: Any) -> None:
+        sharded = ShardedState({"": container})
+        self.is_sharded_throughout = not sharded.rest
+        self.pieces = sharded.pieces
+        self.objects = sharded.objects
+        self.mirror: dict[str, Any] = sharded.containers.get("", {})
+        self.flattened: tuple[object, Flat] | None = None
+        """For the first one in a state: all else that the state's pieces depend on, and their flattened form."""
+
+
 class ShardedState:
     """A state with its sharded entries taken out. The caller's state does not change before `deliver`.
 
@@ -54,6 +67,7 @@ class ShardedState:
         self._wrappers: Wrappers = {} if wrappers is None else wrappers
         self._copies: list[tuple[Any, Any]] = []
         """Each container with sharded entries, and its copy in `rest`."""
+        self._kept: list[KeptEntries] = []
         self._megatron: Any = sys.modules.get(MEGATRON)
         self.rest: Any = state
         if hasattr(self._megatron, "ShardedTensorFactory"):
@@ -73,6 +87,10 @@ class ShardedState:
             if isinstance(each, kinds):
                 self.entries.append(_Entry(container, key, each, self._add(each)))
                 continue
+            if isinstance(each, KeptEntries):
+                self.entries.append(_Entry(container, key, each, each))
+                self._add_kept(each, mirror, key)
+                continue
             before = len(self.pieces) + len(self.objects)
             inner = dict[str, Any]()
             if (rest := self._without_sharded(each, inner)) is not _GONE:
@@ -84,6 +102,13 @@ class ShardedState:
         made = [kept.get(index) for index, _ in entries] if issubclass(type(container), list) else kept
         self._copies.append((container, made))
         return made if kept else _GONE
+
+    def _add_kept(self, kept: KeptEntries, mirror: dict[str, Any], key: object) -> None:
+        self._kept.append(kept)
+        self.pieces.update(kept.pieces)
+        self.objects.update(kept.objects)
+        if kept.pieces or kept.objects:
+            mirror[str(key)] = kept.mirror
 
     def _rewrapped(self, container: Any, key: Any, data: Any) -> Any:
         _, wrapper = self._wrappers.get((id(container), key), (None, None))
@@ -120,16 +145,24 @@ class ShardedState:
         rest = unwrapped(self.rest)
         if not self.entries:
             return flatten({**rest, **added} if added else rest)
+        values = {name: OneValue([each.data]) for name, each in self.objects.items()}  # Megatron reads a list
+        if rank == 0:
+            values[COMMON] = OneValue(_without_dtensors({key: rest[key] for key in rest if key != EXTRA_FILES}))
+        if not self._kept or len(self.pieces) != sum(len(each.pieces) for each in self._kept):
+            return flatten({**rest, **values, **self._stored_pieces()})
+        first, *others = self._kept
+        if first.flattened is None or first.flattened[0] != (others, self.containers):
+            first.flattened = (others, self.containers), flatten(self._stored_pieces())
+        return joined(flatten({**rest, **values}), first.flattened[1])
+
+    def _stored_pieces(self) -> dict[str, Any]:
         pieces: dict[str, dict[str, Tensor]] = {}
         for piece, *_ in self.pieces.values():
             if piece.data is None:
                 raise UnsavableState(f"the ShardedTensor {piece.key!r} has no data to save")
             if piece.data.numel():
                 pieces.setdefault(piece.key, {})[str(_place_of(piece))] = _view_of(piece)
-        values = {name: OneValue([each.data]) for name, each in self.objects.items()}  # Megatron reads a list
-        if rank == 0:
-            values[COMMON] = OneValue(_without_dtensors({key: rest[key] for key in rest if key != EXTRA_FILES}))
-        return flatten({**rest, **values, PIECES: pieces, CONTAINERS: self.containers})
+        return {PIECES: pieces, CONTAINERS: self.containers}
 
     # ---- restoring ----------------------------------------------------------------------------------------------
 

@@ -32,6 +32,7 @@ from ...protocols import Config, TrainContext
 from ..collectives import first_of_any_rank, gathered
 from ..origin import ORIGIN, ORIGIN_FILE, Origin
 from ..state_layout import COUNTERS, layout_of, unchained
+from .kept_plan import KeptPlan, has_extra_state
 from .own_weights import OwnWeights
 
 OPTIONAL_INTERNALS = ("_modelopt_state", "_all_gather_param_group_metadata")
@@ -64,6 +65,7 @@ class MegatronState(ABC):
         self._weights = OwnWeights(context.model)
         # The last tensor keeps any rank from counting as a replica, because `assemble` serves only its own rank.
         self._watched = _WatchedTensors(self._model, self._optimizers, [*self._weights.live, torch.tensor(rank)])
+        self._plan = KeptPlan(self._model, self._optimizers, rank)
         self._files: dict[str, str] = {}
         if rank == 0:
             self._files = pack_files(self._constant_files())
@@ -129,7 +131,7 @@ class MegatronState(ABC):
         """Raise UnsavableState if a module has extra state. FP8's delayed scaling creates it in the first step."""
         for chunk in self._model:
             for name, module in chunk.named_modules():
-                if _has_extra_state(module):
+                if has_extra_state(module):
                     raise UnsavableState(f"{name} has extra state, which a forward pass may change")
 
     def has_optimizer_state(self) -> bool:
@@ -144,6 +146,11 @@ class MegatronState(ABC):
             "random": self._generators(),
         }
         return StateParts({"tensors": self._watched}, own, {})
+
+    def for_save(self) -> dict[str, Any]:
+        """Return the state at a step boundary. It is that of `assemble`, but is built faster, and can only be saved."""
+        parts = self.parts()
+        return self._plan.state(partial(self.assemble, parts))
 
     def assemble(self, parts: StateParts, random: object = None) -> dict[str, Any]:
         own = parts.own
@@ -227,15 +234,6 @@ def _is_megatrons(optimizer: object) -> bool:
 
 def _only_own(group: object, *unused: object) -> list[object]:
     return [group]
-
-
-def _has_extra_state(module: torch.nn.Module) -> bool:
-    """Megatron's layers return None if they have none, and those of Transformer Engine an empty tensor."""
-    home = type(module).get_extra_state.__module__
-    if not home.startswith(("megatron.core.", "transformer_engine.")):
-        return not home.startswith("torch.")
-    state = module.get_extra_state()
-    return state is not None and len(state) > 0
 
 
 def _add_missing(state: Any, saved: Any) -> None:

@@ -235,7 +235,7 @@ class PerdureWriter:
             is_due = checkpointer.is_scheduled(step)  # this call also times the steps
             if is_due and not is_saved:
                 checkpointer.save(step, self._assemble(source))
-        checkpointer.stand_by(step, lambda: source.assemble(source.parts()), is_saved=is_last)
+        checkpointer.stand_by(step, source.for_save, is_saved=is_last)
 
     def end_update(self) -> None:
         """End the update, and save what cannot wait for Megatron's decision. `StepCycle.end_step` follows.
@@ -266,7 +266,7 @@ class PerdureWriter:
 
     def _assemble(self, source: MegatronState) -> Mapping[str, Any]:
         with self._round.section("checkpointing"):
-            return source.assemble(source.parts())
+            return source.for_save()
 
     def _check(self, source: MegatronState) -> str | None:
         """Once the optimizer has its state, return why any rank cannot save. This is a collective call."""
