@@ -167,6 +167,8 @@ class SlotWatchdog:
     def _startup_deadline(self, local: LocalSlot) -> float | None:
         if local.phase is not SlotPhase.STARTING or local.killing:
             return None
+        if local.is_unmodified and not local.state.pid:
+            return None  # the slot only reserves a port, and `spawned` is that of its first process
         if self._job.directive.round == NO_ROUND and not self._times_first_start:
             return None
         return local.spawned + self._job.settings.startup_timeout

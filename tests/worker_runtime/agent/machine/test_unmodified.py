@@ -137,6 +137,15 @@ def test_an_interrupted_process_is_ended_and_its_slot_waits_again() -> None:
     ]
 
 
+def test_the_wait_for_a_port_after_a_long_round_is_not_overdue() -> None:
+    agent = running()
+    now = 2 * TERMS.settings.startup_timeout
+    agent.directed(1, order(0, Phase.ABORT, cause="x"), now)
+    for slot in (S0, S1):
+        assert of(agent.exited(slot, 1, ExitRecord(-signal.SIGTERM), -1, now), HoldPort)
+    assert agent.tick({}, now) == [], "neither a suspension of the agent nor a late start"
+
+
 def test_a_script_with_a_heartbeat_client_is_checked_for_hangs() -> None:
     agent = running()
     silent = RankProgress(None, None, 0.0)
