@@ -82,6 +82,10 @@ def durable_rescue_pays(job: JobState, step: int) -> bool:
     """Whether a rescue that the local tier can take should also replace a missed durable checkpoint."""
     if not job.has_local_tier or Tier.LOCAL in job.speeds.failing:
         return True
+    # The rescue would queue behind an earlier write, which may retry on a full disk for all of `save_timeout`.
+    # `phases/copying.py` brings the step to `save` without holding up the restart.
+    if any(tier is Tier.DURABLE and save.step < step for save, tier in job.round.transfers.writes):
+        return False
     cost_s = speeds.write_s(job, Tier.DURABLE) or 0.0
     return cost_s <= ALWAYS_PAYS_S or cost_s <= _durable_worth_s(job, step)
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from perdure.protocol.checkpoints import ShardFailure
+from perdure.protocol.checkpoints import SaveEvent, ShardFailure, StagedShard
 
 from .....mentions import Mentions
 from ...harness_with_saves import DURABLE, LOCAL
@@ -48,3 +48,19 @@ def test_each_tier_is_tried_once():
     assert (len(job.logged("rescue")), order_of(job).tiers) == (2, ())
     leave(job)
     assert job.logged("no_rescue") == [Mentions("step 7", "ranks 0-2", "not written")]
+
+
+def test_a_rescue_does_not_queue_behind_an_unfinished_write_to_save():
+    job = start(save_interval=10)
+    unfinished = job.written(10, LOCAL)
+    for rank in range(3):
+        staged = job.save_report(unfinished, SaveEvent.PROGRESS, DURABLE, rank, staged=StagedShard("writer"), nbytes=0)
+        job.report_saves(f"n{rank}", staged)
+    job.fault("n1/0")
+    offer(job, step=11)
+    assert order_of(job).tiers == (LOCAL,)
+    job.written(11, LOCAL)
+    offer(job, step=11, attempt=1)
+    assert order_of(job).tiers == ()
+    leave(job)
+    assert job.resumed == (11, "local")
