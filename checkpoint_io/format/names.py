@@ -42,9 +42,12 @@ MCORE_METADATA = "metadata.json"
 BUNDLE = "sidecars.bundle"
 """All sidecars of a committed checkpoint in one file."""
 
+LOOP_ENTRY = "perdure_loop"
+"""The entry that perdure's loop adds to a state."""
+
 _NAMES_SHOWN = 5
 _OWN_ENTRIES = {
-    "perdure_loop": "the loop's progress",
+    LOOP_ENTRY: "the loop's progress",
     "perdure_epoch": "the variables of the current epoch",
     "perdure_variables": "the variables passed to the loop",
     "perdure_own": "the loop's own variables",

@@ -35,14 +35,13 @@ from ..state.dtensors import local_of
 from ..state.flatten import Path, flatten, is_one_value, part_name
 from ..state.fsdp1 import with_sharded_state_dict
 from ..state.kinds import (
-    SCALARS,
     LateState,
     OptionalState,
     entries_of,
     has_default_loading,
     is_attribute_object,
+    is_data,
     is_stateful,
-    nested_entries,
 )
 from ..state.options import INITIAL
 from ..state.statefuls import refuse_hidden_state
@@ -245,7 +244,7 @@ class Target:
             self._mapping(cast("Mapping[Any, Any]", given), node, place)
             return True
         is_list = isinstance(given, list) and _is_traversed(cast("list[Any]", given), place)
-        if is_list and place.owner is None and node is not None and not self._partial and _is_data(given):
+        if is_list and place.owner is None and node is not None and not self._partial and is_data(given):
             is_list = isinstance(node, ListNode) and len(node.entries) == len(entries_of(given))
         if is_list and (_is_kept(given, node, place) or isinstance(node, ListNode)):
             place.put(self._list(cast("list[Any]", given), node, place))
@@ -320,7 +319,7 @@ class Target:
             flatten({place.name: given})  # raises for two keys with one name
         if not given and place.path:
             place = place._replace(flexible=True)
-        is_data = place.owner is None and len(place.path) == 1 and _is_data(given)
+        is_record = place.owner is None and len(place.path) == 1 and is_data(given)
         unknown = [name for name in keys if name not in saved.entries]
         kept = [name for name in unknown if self._keeps(given[keys[name]], node, place.child(name))]
         if self._saved.same_world:
@@ -334,7 +333,7 @@ class Target:
             inside = place.child(name)
             entry = saved.entries.get(name)
             if name not in keys and not self._adds(
-                keys, saved, name, inside, moved=moved, filled=bool(given), is_data=is_data
+                keys, saved, name, inside, moved=moved, filled=bool(given), is_record=is_record
             ):
                 continue
             inside = inside._replace(container=made, key=keys[name])
@@ -380,7 +379,7 @@ class Target:
         *,
         moved: bool,
         filled: bool,
-        is_data: bool,
+        is_record: bool,
     ) -> bool:
         """Decide about a saved entry that the caller's mapping lacks. If it is added, put its key into `keys`."""
         node = saved.entries[name]
@@ -390,7 +389,7 @@ class Target:
             if self._partial or (moved and not self._saved.saved_by_all(place.name)):
                 self.left_out.append(place.name)
                 return False
-            if not place.flexible and not is_data:
+            if not place.flexible and not is_record:
                 self._lacking.append(place.name)
                 return False
         try:
@@ -527,13 +526,6 @@ def refuse_lacking_shards(given: Any, containers: Mapping[str, Any], saved: Node
                 ]
             )
         refuse_lacking_shards(each, containers.get(str(key), {}), inner, f"{name}{key}.")
-
-
-def _is_data(given: Any) -> bool:
-    """Whether a container holds only scalars, as a history of metrics does. It is no model, so it may have grown."""
-    if issubclass(given.__class__, dict | list | tuple):
-        return all(map(_is_data, nested_entries(given).values()))
-    return type(given) in SCALARS
 
 
 def _is_kept(given: Any, node: Node | None, place: _Place) -> bool:

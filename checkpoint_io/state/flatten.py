@@ -3,6 +3,7 @@
 Names and paths match the flattening of `torch.distributed.checkpoint`, so that `dcp.load` finds what perdure saved:
 - A mapping is traversed. Its keys become strings, which are joined by dots. An empty mapping produces no name.
 - A list is traversed if it contains a tensor or a mapping, directly or in a nested list. Otherwise it is one value.
+  With `packs_records`, so is a long list of plain dicts, such as a history of metrics.
 - A tensor subclass that wraps other tensors becomes those tensors and one value (`subclasses.py`).
 - A sparse COO tensor is one value, because its size changes in each step, which would need a new layout.
 - Everything else, including a tuple, is one value.
@@ -27,13 +28,16 @@ from ...protocol.errors import PerdureError
 from ..format.structure import RECIPE
 from .comparing import is_same_view
 from .dtensors import is_dtensor, is_dtensor_class
-from .kinds import SCALARS, UnsavableState
+from .kinds import SCALARS, UnsavableState, is_data
 from .subclasses import Parts, is_sparse, is_wrapper, split
 
 Path = tuple[str | int, ...]
 
 MEGATRON = "megatron.core.dist_checkpointing.mapping"
 """The module that defines the entries of Megatron's sharded state dicts."""
+
+LONG_LIST = 200
+"""From this length on, `packs_records` applies. Each value costs a pickle, and each new name another layout."""
 
 _AS_THEY_ARE = frozenset({Tensor, torch.nn.Parameter})
 _HIGH = 1 << 40
@@ -74,6 +78,7 @@ class Flat:
     ties: for a tensor that is the same view of memory as an earlier one, the earlier one's name.
     signature: equal for two states if and only if they can share a layout.
     wrappers: the name and the parts of each tensor subclass that was taken apart, by path.
+    packs_records: see `flatten`.
     """
 
     tensors: dict[str, Tensor]
@@ -84,6 +89,7 @@ class Flat:
     ties: dict[str, str]
     signature: Hashable
     wrappers: dict[Path, tuple[str, Parts]] = field(default_factory=dict[Path, tuple[str, Parts]])
+    packs_records: bool = False
 
 
 def _add_mapping(flat: Flat, prefix: str, path: Path, value: Mapping[Any, object]) -> None:
@@ -112,6 +118,8 @@ def _add(flat: Flat, fqn: str, path: Path, value: object) -> None:
         flat.tensors[fqn] = value
     elif isinstance(value, Mapping):
         _add_mapping(flat, f"{fqn}.", path, cast("Mapping[Any, object]", value))
+    elif flat.packs_records and _is_long_list_of_records(path, value):
+        _add(flat, fqn, path, OneValue(value))
     elif isinstance(value, list) and not is_one_value(cast("list[object]", value)):
         flat.containers[path] = Container(list, tuple(range(len(cast("list[object]", value)))))
         for number, each in enumerate(cast("list[object]", value)):
@@ -160,6 +168,13 @@ def is_one_value(values: list[object]) -> bool:
         ):
             return False
     return True
+
+
+def _is_long_list_of_records(path: Path, value: Any) -> bool:
+    if type(value) is not list or path[-1] == "param_groups":
+        return False
+    records = cast("list[object]", value)
+    return len(records) >= LONG_LIST and set(map(type, records)) == {dict} and is_data(records)
 
 
 def _refuse_tensor(fqn: str, tensor: Tensor) -> None:
@@ -322,12 +337,16 @@ def joined(first: Flat, second: Flat) -> Flat:
     )
 
 
-def flatten(state: Mapping[Any, object]) -> Flat:
-    """Flatten a state. Raises UnsavableState for unsupported entries, duplicate names and cycles."""
+def flatten(state: Mapping[Any, object], *, packs_records: bool = False) -> Flat:
+    """Flatten a state. Raises UnsavableState for unsupported entries, duplicate names and cycles.
+
+    packs_records: make each long list of plain dicts one value. `dcp.load` would not find their entries.
+    """
     # Any object may arrive here: users call it through `save`.
     if not isinstance(cast("object", state), Mapping):
         raise TypeError(f"the state must be a mapping (a dict) of names to values, not a {type(state).__name__}")
     flat = Flat(tensors={}, local={}, values={}, paths={}, containers={}, ties={}, signature=None)
+    flat = replace(flat, packs_records=packs_records)
     try:
         # Under no_grad, `to_local` returns the shard itself and is a hundred times faster.
         with torch.no_grad():

@@ -208,6 +208,13 @@ def find_definition(module: str, qualname: str) -> Any:
         return None
 
 
+def is_data(value: Any) -> bool:
+    """Whether a container holds only scalars, as a history of metrics does. It is no model, so it may have grown."""
+    if issubclass(value.__class__, dict | list | tuple):
+        return all(map(is_data, nested_entries(value).values()))
+    return type(value) in SCALARS
+
+
 def all_scalars(entries: Iterable[Any]) -> bool:
     """Whether all entries are scalars. Checks each type once, because long lists of numbers are common."""
     return set(map(type, entries)) <= SCALARS

@@ -13,6 +13,7 @@ import torch
 from torch import Tensor
 
 from ..format.extra_files import EXTRA_FILES
+from ..format.names import LOOP_ENTRY
 from ..format.pieces import COMMON, CONTAINERS, PIECES, PiecePlace, piece_name
 from .dtensors import is_dtensor
 from .flatten import MEGATRON, Flat, OneValue, flatten, is_one_value, joined
@@ -144,7 +145,8 @@ class ShardedState:
         """Return the whole state, flattened as `rank` saves it. added: further entries. Raises UnsavableState."""
         rest = unwrapped(self.rest)
         if not self.entries:
-            return flatten({**rest, **added} if added else rest)
+            # Only perdure's loop may leave DCP's names, because `dcp.load` may read other states.
+            return flatten({**rest, **added} if added else rest, packs_records=LOOP_ENTRY in rest)
         values = {name: OneValue([each.data]) for name, each in self.objects.items()}  # Megatron reads a list
         if rank == 0:
             values[COMMON] = OneValue(_without_dtensors({key: rest[key] for key in rest if key != EXTRA_FILES}))

@@ -7,6 +7,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
+from ....checkpoint_io.format.names import LOOP_ENTRY
 from ....protocol.formats import require_format
 from ...rank.round import Round
 from ..boundary.updates import LongWork, StateParts
@@ -24,7 +25,6 @@ from .look_ahead import LookAhead
 from .progress_bars import Counts
 from .values import stateful_dicts
 
-ENTRY = "perdure_loop"
 FORMAT = 1
 
 
@@ -117,7 +117,7 @@ class LoopState:
         self.changes.variables = PassedVariables(others)
         counters = {name: value for name, value in variables.values.items() if type(value) is int}
         state = state_with(entries, self.changes, counters)
-        self._state: dict[str, Any] = {**state, **stateful_dicts(entries), ENTRY: self._record}
+        self._state: dict[str, Any] = {**state, **stateful_dicts(entries), LOOP_ENTRY: self._record}
         self.own: OwnVariables | None = None
         self.variables: VariablesEntry | None = None
         if variables.values:

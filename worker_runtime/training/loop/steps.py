@@ -20,7 +20,7 @@ from typing import Any, NoReturn, cast
 import torch
 from torch.utils.data import dataloader
 
-from ....checkpoint_io.format.names import named
+from ....checkpoint_io.format.names import LOOP_ENTRY, named
 from ....protocol.optional.switches import STATE_SEARCH
 from ....protocol.patching.patches import Patches
 from ....protocol.reports.position import DataPhase
@@ -53,7 +53,7 @@ from .observer import StepObserver
 from .progress_bars import UpdatedBars, continue_wrapping_bars
 from .ranks.alignment import Alignment
 from .side_loaders import SideLoaders
-from .state import ENTRY, LoopProgress, LoopState
+from .state import LoopProgress, LoopState
 from .unset_variables import UnsetVariables
 
 LONG_ACCUMULATION = 1024
@@ -143,8 +143,8 @@ class TrainingLoop:
 
     def _check_arguments(self) -> None:
         loader = self._loader
-        if ENTRY in self._entries:
-            raise TypeError(f"{self._name} adds the entry {ENTRY!r} itself: give yours another name")
+        if LOOP_ENTRY in self._entries:
+            raise TypeError(f"{self._name} adds the entry {LOOP_ENTRY!r} itself: give yours another name")
         if loader is None and (self._epochs is not None or self._accumulate is not None):
             raise TypeError(f"{self._name} needs a loader for epochs and accumulate: pass loader=, such as range(100)")
         if loader is not None and not (hasattr(loader, "__iter__") or hasattr(loader, "__getitem__")):

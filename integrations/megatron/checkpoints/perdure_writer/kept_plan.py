@@ -43,6 +43,10 @@ def has_extra_state(module: torch.nn.Module) -> bool:
     return state is not None and len(state) > 0
 
 
+def _may_have_extra_state(module: torch.nn.Module) -> bool:
+    return type(module).get_extra_state is not torch.nn.Module.get_extra_state
+
+
 def _plain(entries: list[Any]) -> list[Tensor]:
     """Return the tensors that have memory of their own, unlike quantized or sparse ones."""
     return [each for each in entries if type(each) in _PLAIN and each.layout is torch.strided]
@@ -56,9 +60,7 @@ class _LiveTensors:
         self._optimizers = optimizers
         self._places = self._present_places()
         self._storages = [weakref.ref(tensor.untyped_storage()) for tensor in self.tensors()]
-        self._with_extra_state = [
-            each for each in self.modules if type(each).get_extra_state is not torch.nn.Module.get_extra_state
-        ]
+        self._with_extra_state = [module for module in self.modules if _may_have_extra_state(module)]
 
     def _entries(self) -> list[object]:
         holders = [module._parameters.values() for module in self.modules]
