@@ -1,6 +1,8 @@
 """Measures how long a save stalls Megatron Bridge, with perdure's writer and with Bridge's own `async_save`.
 
     python benchmarks/checkpoint_megatron.py
+    python benchmarks/checkpoint_megatron.py --ranks 1 --hidden 64 --layers 48 --experts 16  # a rank of Qwen3-30B-A3B
+    python benchmarks/checkpoint_megatron.py --ranks 1 --hidden 64 --layers 126
 
 A GPT trains on CPUs with bf16, the distributed optimizer and both overlaps, in the environment build/cuda that
 `bin/test` installs. The stall is the slowest rank's time between steps, summed from one save to the next, less that of
@@ -33,6 +35,7 @@ def main() -> None:
     parser.add_argument("--ranks", type=int, default=2, help="data-parallel ranks")
     parser.add_argument("--hidden", type=int, default=512, help="the model's hidden size")
     parser.add_argument("--layers", type=int, default=8, help="the model's layers")
+    parser.add_argument("--experts", type=int, default=0, help="gated experts in each layer; 0 for a dense model")
     parser.add_argument("--saves", type=int, default=5, help="measured saves of each side")
     parser.add_argument("--idle-s", type=float, default=2.0, help="pause after a save, in which it is written")
     args = parse_options(parser, hidden=64, layers=2, saves=2, idle_s=0.5)

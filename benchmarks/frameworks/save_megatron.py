@@ -39,6 +39,15 @@ class Gaps(Callback):
             time.sleep(options["idle_s"])
 
 
+def add_experts(model):
+    model.num_moe_experts = options["experts"]
+    model.moe_ffn_hidden_size = model.hidden_size // 2
+    model.moe_token_dispatcher_type = "allgather"  # the other one needs a CUDA stream
+    model.add_bias_linear = False
+    model.gated_linear_unit = True
+    model.activation_func = torch.nn.functional.silu
+
+
 options = json.loads(sys.argv[1])
 os.chdir(options["directory"])
 perdure.megatron.enable()
@@ -47,6 +56,8 @@ for method in options["methods"]:
     config.dist.distributed_backend = "gloo"
     config.dataset.pin_memory = False
     config.model.hidden_size, config.model.num_layers = options["hidden"], options["layers"]
+    if options["experts"]:
+        add_experts(config.model)
     config.train.train_iters, config.validation.eval_iters = options["steps"], 0
     config.train.micro_batch_size, config.train.global_batch_size = 1, options["ranks"]
     checkpoint = config.checkpoint
