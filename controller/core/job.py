@@ -324,6 +324,7 @@ _IN_ONE_PHASE: dict[JobPhase, tuple[Rule, ...]] = {
         _reporting(risk.log_held_line, when=lambda job: job.risk.held),
         _reporting(lost_work.note_job_end, when=lambda job: not job.risk.is_passed_on),
         Rule(links.log_newcomers),
+        Rule(unkillable.doubt_at_end, when=lambda job: job.roster.ending),
         Rule(unstored_attempts.judge_stop),
         Rule(last_work.decide_removal),
         Rule(ending.finish_when_stopped),

@@ -9,7 +9,7 @@ class BadPorts(msgspec.Struct):
     outage_round: int | None = None
     """The latest round in which the ports of many nodes have failed together."""
     beyond_outage: list[str] = []
-    """The nodes that had lost further ports in that round."""
+    """The few nodes that had no port left in the latest failed round, while many others had lost some."""
     at_start: dict[str, tuple[ActivePort, ...]] = {}
     """The ports that were active when each node joined the job."""
     is_compared: bool = True

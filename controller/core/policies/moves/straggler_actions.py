@@ -77,8 +77,9 @@ def _can_help(job: JobState, straggler: Straggler) -> bool:
     if job.settings.on_straggler == "stop":
         return True
     before = job.swapped.get(rank)
-    if before is not None and before != record.slot:
-        why = f"the rank was also slow on {before}, so the cause is its workload, not the hardware"
+    # A rank may have returned to a slot that its slowness elsewhere has cleared.
+    if before is not None and (before != record.slot or not job.nodes.has(record, Reason.STRAGGLER)):
+        why = f"the rank was slow on {before} and on another slot, so the cause is its workload, not the hardware"
     elif not spares.can_replace(job, job.excluded_with(record), Reason.STRAGGLER, coming=True):
         why = "no hot spare is available"
     else:

@@ -5,7 +5,7 @@ Rules:
 2. After a fault, a node whose port is down or has flapped gives its ranks to a hot spare, if there is one. The node
    then stays the last choice among the hot spares, because a link that has flapped tends to do so again.
 3. Ports that fail together on more than MOST_NODES nodes blame no node, because a switch is the likely cause. A port
-   that stays down after the others have come back is then blamed alone, and so is a node with further dead ports.
+   that stays down after the others have come back is then blamed alone, and so is a node that has no port left.
 4. A node that joins with fewer or slower active ports than most others gets one warning, and is preferred as a hot
    spare. Only ports with at least the usual top rate count, because slower ones often serve the storage.
 """
@@ -72,11 +72,11 @@ def conclude(job: JobState) -> None:
     slots_down = (record for record in job.nodes.slots_with(Reason.PORT_DOWN) if not record.agent.lost)
     down = {node: _port_down_on(job, slots) for node, slots in grouped((r.node, r) for r in slots_down).items()}
     recent = flapped | {node: failure for node, failure in down.items() if not job.has_advanced(failure.since)}
+    job.ports.beyond_outage = _without_any_port(job, down)
+    for node in job.ports.beyond_outage:
+        _blame(job, node, down[node])
     if len(recent) > MOST_NODES:
         _blame_fabric(job, list(recent), is_new=bool(flapped) or job.ports.outage_round != job.round.index - 1)
-        job.ports.beyond_outage = _with_further_ports(down)
-        for node in job.ports.beyond_outage:
-            _blame(job, node, down[node])
         return
     # The training has gone on without these ports. They are counted apart, so that they cannot hide a new failure.
     older = [node for node in down if node not in recent and not job.nodes.has(node, Reason.PORT_FAILED_BEFORE)]
@@ -86,13 +86,15 @@ def conclude(job: JobState) -> None:
         _blame(job, node, failure)
 
 
-def _with_further_ports(down: Mapping[str, _Failure]) -> list[str]:
-    """Return the few nodes that have lost more ports than the others, which the switch does not explain."""
-    if len(down) <= MOST_NODES:
-        return []
-    usual_count = median_high(len(failure.slots) for failure in down.values())
-    nodes = [node for node, failure in down.items() if len(failure.slots) > usual_count]
-    return nodes if len(nodes) <= MOST_NODES else []
+def _without_any_port(job: JobState, down: Mapping[str, _Failure]) -> list[str]:
+    """Return the few nodes that have no port left in an outage. NCCL does without a port only if it has another."""
+    doubts = job.nodes.of(Reason.PORT_DOWN)
+    nodes: list[str] = []
+    for node, failure in down.items():
+        down_count = len({doubts[record].text for record in failure.slots})
+        if node in job.ports.at_start and down_count >= len(job.ports.at_start[node]):
+            nodes.append(node)
+    return nodes if len(nodes) <= MOST_NODES < len(down) - len(nodes) else []
 
 
 def _take_flaps(job: JobState) -> dict[str, _Failure]:

@@ -253,7 +253,7 @@ def _conclude_second_trial(job: JobState) -> None:
     ends = (pair if pair in test.repeated else pair[:1] for pair in failed)
     suspects = list(dict.fromkeys(chain.from_iterable(ends)))
     found = f"{counted(len(suspects), 'node')} failed twice: {wording.listing(suspects)} ({_first(failed.values())})"
-    if len(suspects) > SUSPECTS_LIMIT:
+    if len(failed) > SUSPECTS_LIMIT:  # the two ends of a repeated pair count as one
         _conclude(job, f"{found}, which may be an outage")
     else:
         _conclude(job, found, suspects)

@@ -286,7 +286,8 @@ def begin(job: JobState, blame: RootCause) -> None:
     streak.sitting_out = node
     _note_sat_out(job, node)
     is_one_path = len(streak.latest.suspects) <= AVOIDED_LIMIT and streak.latest.reports >= SAME_FAILURE_LIMIT
-    is_consistent = is_one_path or (are_suspects_settled(job) and suspect.rounds > 1)
+    is_in_all = not streak.latest.is_widespread and suspect.rounds == streak.latest.rounds > SAME_FAILURE_LIMIT
+    is_consistent = is_one_path or is_in_all or (are_suspects_settled(job) and suspect.rounds > 1)
     job.budget.skip_backoff()
     role = "has reported the error" if suspect.has_reported else "is the peer in NCCL's error"
     if node in streak.latest.tested:

@@ -26,7 +26,7 @@ def on_search(job: JobState, event: StragglersSearched) -> None:
     found = {straggler.rank: straggler for straggler in event.found}
     _log(job, [straggler for straggler in event.found if straggler.rank not in known], _describe_start)
     _log(job, [straggler for rank, straggler in known.items() if rank not in found], _describe_recovery)
-    if job.nodes.of(Reason.STRAGGLER):
+    if job.swapped:
         _clear_doubts(job, found, recovered=known.keys() - found.keys())
     if "nvrx_straggler" in str(job.script.asked.get(MEGATRON_BLOCKS, "")).split():
         _report_to_bridge(job, event)
@@ -40,7 +40,7 @@ def on_search(job: JobState, event: StragglersSearched) -> None:
 def _clear_doubts(job: JobState, slow: Iterable[int], *, recovered: Iterable[int]) -> None:
     """Clear a slot whose rank is fast again there, or is slow in its new slot too, and so has more work."""
     assignments = job.round.assignments
-    cleared = {assignments[rank].slot for rank in recovered}
+    cleared = {job.swapped.pop(rank) for rank in recovered if job.swapped.get(rank) == assignments[rank].slot}
     cleared |= {job.swapped[rank] for rank in slow if job.swapped.get(rank) not in (None, assignments[rank].slot)}
     for record in job.nodes.slots_with(Reason.STRAGGLER):
         if record.slot in cleared:

@@ -173,6 +173,8 @@ def _can_leave(job: JobState, nodes: Collection[str]) -> bool:
     if not nodes or _has_followed_ranks(job, nodes):
         return False
     has_trained = job.budget.reached > 0 or (job.budget.sound and job.round.index > 0)
+    if has_trained and job.budget.restarts_left(job.settings) <= 0:
+        return reached.has_worked(job)  # an outage may have used up the restarts, and only a requeue is left
     if has_trained and not _retries(job):
         return False
     # A requeue costs more than a hot spare, so it follows one more retry.

@@ -5,6 +5,7 @@ An agent starts a slot's next process only when the last one is gone, because th
 """
 
 from .....protocol.reports.node_health import HealthFinding, Problem
+from ...state.doubts import Reason
 from ...state.job_state import JobState
 from ...state.phase import Timer
 from ...state.roster import SlotStatus, has_process
@@ -28,6 +29,19 @@ def watch(job: JobState) -> None:
             roster.ending[record] = record.state.generation
     if roster.ending:
         job.arm(Timer.EXIT, _limit_s(job))
+
+
+def doubt_at_end(job: JobState) -> bool:
+    """If a requeue has not helped, let the next one avoid the nodes whose processes have outlived two further rounds.
+
+    A spare that fails too can end each attempt before the deadline, and the job would never get a third node.
+    """
+    for record, generation in job.roster.ending.items():
+        is_left = has_process(record) and record.state.generation == generation
+        if is_left and job.is_retry and record.state.round + 2 <= job.round.index:
+            job.doubt(Reason.CANNOT_START, [record], f"pid {record.state.pid} has not ended")
+    job.roster.ending.clear()
+    return True
 
 
 def give_up(job: JobState) -> bool:

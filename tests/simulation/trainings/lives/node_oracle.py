@@ -10,6 +10,7 @@ import re
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
+from perdure.controller.core.state.budget import SAME_FAILURE_LIMIT
 from perdure.controller.core.state.commands import Log
 from perdure.protocol.reports.node_health import Damage, HealthFinding, HealthUpdate, NodeHealth, Problem
 
@@ -180,7 +181,8 @@ class NodeOracle:
         return agent.cut_off_at is None and agent.reconnected_at < self._previous.began_at
 
     def _has_acted(self, defect: Incident) -> bool:
-        return defect.harm < Harm.STOPS or any(round.cause is defect for round in self._failed)
+        """Whether the defect has shown itself so often that the end of an outage cannot explain its absence."""
+        return defect.harm < Harm.STOPS or sum(round.cause is defect for round in self._failed) >= SAME_FAILURE_LIMIT
 
     def _true_harm(self, node: Node) -> Harm:
         life = self._life
@@ -192,6 +194,9 @@ class NodeOracle:
         return max(harms)
 
     def _apparent_harm(self, node: Node) -> Harm:
+        """Return the node's harm, or what the program makes it seem to do."""
+        if self._previous.cause is self._life.bug and node in _failing_nodes(self._previous):
+            return Harm.STOPS
         return max(self._true_harm(node), Harm.SLOWS if self._looks_slow(node) else Harm.NONE)
 
     def _known_harm(self, node: Node) -> Harm:

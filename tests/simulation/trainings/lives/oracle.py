@@ -173,7 +173,8 @@ class Oracle:
             self._check_early_end(end.code, last_line)
 
     def _check_early_end(self, code: int, last_line: str) -> None:
-        if code == ExitCode.NOT_STORED:
+        has_no_requeue = self._failed_attempts >= self._settings.num_job_retries_on_failure
+        if code == ExitCode.NOT_STORED or (code == ExitCode.CHECKPOINTS_SPENT and has_no_requeue):
             outages = [incident for incident in self._life.incidents_on([]) if incident.write_error]
             is_outage = outages or self._life.clock.now < self._life.storage.returns_at
             self.exemption = exemption_for({Exemption.OUTAGE: is_outage})
@@ -188,7 +189,7 @@ class Oracle:
             return
         unknowns = {
             Exemption.SAME_ERROR: self._has_same_error_elsewhere(last),
-            Exemption.SPENT_REQUEUE: self._has_spent_requeue(last),
+            Exemption.SPENT_REQUEUE: has_no_requeue and self._has_spent_requeue(last),
         }
         self.exemption = exemption_for(unknowns)
         rule = Rule.TRIAL if has_own_error(last) else Rule.COMPLETES
@@ -200,9 +201,7 @@ class Oracle:
         return last in of_nodes and any(_look_like_one_bug(round, last) for round in of_nodes)
 
     def _has_spent_requeue(self, last: Round) -> bool:
-        """Whether the job has had all its requeues, and one was for an incident that it has since got past."""
-        if self._failed_attempts < self._settings.num_job_retries_on_failure:
-            return False
+        """Whether a requeue since the last progress was for an incident that the job has since got past."""
         requeued_for = {round.attempt: round.cause for round in self._setbacks if round.attempt is not last.attempt}
         present = self._life.incidents_on(self._life.scheduler.allocation)
         return any(

@@ -73,6 +73,13 @@ COINCIDENCES = {
     "all ports of a node die while a switch reboots": [
         (10, "all ports of a node are dead", 3), (10.1, "outage of the fabric, the ports go down", 0),
     ],
+    "the spare has no port left while a switch reboots": [
+        (10, "dead port", 3), (20, "outage of the fabric, the ports go down", 0), (24, "a node has error 802", 5),
+    ],
+    "two paths are bad": [(10, NAMED_PATH, 9), (10.8, "bad path, all ranks hang", 1)],
+    "a rank cannot be killed, and the script fails on the spare": [
+        (10, "the script raises an error on one node", SPARE), (100, "a node's rank cannot be killed", 3),
+    ],
     "a GPU fails during an outage": [(10, "outage of the fabric", 0), (12, "Xid 79", 3)],
     "the time limit falls into an outage": [(238, "outage of the data's file server", 0)],
     "a straggler has only a spare with dead ports": [(10, "all ports of a node are dead", 3), (30, "a GPU is slow", 5)],

@@ -84,6 +84,18 @@ def test_a_requeue_does_not_avoid_the_node_of_a_rank_that_is_slow_elsewhere_too(
     assert not core.state.nodes_to_avoid()
 
 
+def test_a_rank_with_more_work_is_not_swapped_again_from_its_first_slot() -> None:
+    core = running(min_world_size=2)
+    find(core)
+    leave(core)
+    find(core, lost_s=1.0)
+    core.gone("n2/0")
+    core.settle()
+    assert core.seats == ["n0/0", "n1/0"]
+    find(core)
+    assert core.logged("straggler")[-1] == Mentions("not replaced", "workload")
+
+
 def test_a_requeue_does_not_avoid_a_node_on_which_the_rank_has_recovered() -> None:
     core = running(min_world_size=2)
     find(core)

@@ -150,8 +150,8 @@ def test_ports_that_fail_together_on_three_nodes_blame_none(findings):
     assert "3 nodes together" in line
 
 
-def test_a_node_that_has_lost_further_ports_is_blamed_during_an_outage():
-    core = start(nodes=5, ranks=4, slots=2)
+def test_a_node_that_has_no_port_left_is_blamed_during_an_outage():
+    core = start(nodes=5, ranks=4, slots=2, ports=[[400, 400]] * 5)
     other = HealthFinding(Problem.LINK_DOWN, "the link of mlx5_1 port 1 is down", 1)
     findings = {agent: [DOWN] for agent in core.nodes} | {"n1": [DOWN, other]}
     assert fail(core, **findings) == ["host1"]

@@ -200,6 +200,15 @@ def test_after_its_retries_an_attempt_that_has_trained_leaves_the_nodes_too(spar
     assert (core.state.code, excluded(core)) == (code, {"n1", "n2"})
 
 
+def test_an_import_that_fails_after_the_last_restart_gets_a_requeue():
+    core = job(spares=0, past=WORKED, num_in_job_restarts=1).form()
+    core.report("n0/0", step=600)
+    core.fault("n0/0", error="OSError", message="OSError: [Errno 5] Input/output error", step=600)
+    core.settle()
+    fail_in_round(core, "n1")
+    assert (core.ending[0], excluded(core)) == (ExitCode.REQUEUE, {"n1"})
+
+
 def test_an_import_in_an_evaluation_on_rank_0_costs_no_node_and_no_requeue():
     core = started(spares=2)
     fail_to_the_end(core, [0], error="ModuleNotFoundError", message=ERROR)
