@@ -18,7 +18,9 @@ perdure alone is also charged two costs that were measured on CPUs: its own part
 the CPU time of its replication (`transfer.py`). Its new processes must pin new staging buffers too. That time is
 unknown, because it needs a GPU, and is not charged.
 
-A job's first table gives every system the same stall for a copy. The second gives perdure and NVRx their own.
+Each system has its own stall for a copy, in a dense model and in one with experts, which differ in nothing else. The
+stall has a CPU part (`large_jobs.py`), and the GPU's transfers that training waits for. **perdure's transfer is assumed
+to overlap the next step, which has never been measured on a GPU.**
 """
 
 import argparse
@@ -30,9 +32,22 @@ from pathlib import Path
 from statistics import fmean
 from typing import Any, NamedTuple
 
-import harness
 from fault_mix import Source
-from large_jobs import JOBS, LLAMA_PARAMETERS, STAGING_CPU_S, Compilation, Restart, assumption, copy_times, state_gb
+from large_jobs import (
+    BRIDGE_STALLS,
+    JOBS,
+    LLAMA_PARAMETERS,
+    OWN_LOOP_STALLS,
+    STATE_BYTES,
+    WEIGHT_BYTES,
+    WEIGHTS_LOAD_S,
+    Compilation,
+    Restart,
+    Stalls,
+    assumption,
+    copy_times,
+    state_gb,
+)
 from published_faults import MIXES, UPDATE_SHARE, shares_of
 
 from perdure.checkpoint_io.saving.interval import Cost, next_local_intervals, standby_steps
@@ -49,8 +64,8 @@ LONG_INTERVAL = 10**9
 """From this many steps, the local tier goes straight to the interval that it wants. Its first minutes are left out."""
 REPLICATED = "perdure, --replication 1"
 NVRX = "NVRx, replicated local checkpoints"
-OVERLAPPED_STALLS_S = {"llama": STAGING_CPU_S, "moe": 1.1}
-"""The longest stalls that `standby.py` has measured for these shapes. An overlapped copy hides the GPU's transfer."""
+IN_PROCESS = ", in process"
+DURABLE_S = WEIGHTS_LOAD_S * STATE_BYTES / WEIGHT_BYTES
 RANK_GB = state_gb(LLAMA_PARAMETERS, 8192)
 COPY_TIMES = copy_times(RANK_GB)
 
@@ -66,8 +81,9 @@ class Job:
     save_interval_s: float = assumption(1800, "the time between two durable checkpoints")
     timeout_s: float = assumption(60, "until a hang, a broken network or a lost node is noticed")
     restart_s: float = assumption(200, "a whole restart without the restore, for all systems and in place of its parts")
-    stall_s: float = assumption(COPY_TIMES["stall_s"], "the training time that a copy to host memory costs")
-    durable_s: float = assumption(65, "writing or reading a checkpoint on shared storage")
+    stall_s: float = assumption(0.1, "the training time that a copy costs, for all systems and in place of its parts")
+    to_host_s: float = assumption(COPY_TIMES["to_host_s"], "the transfer of a rank's state from its GPU to host memory")
+    durable_s: float = assumption(DURABLE_S, "writing or reading a checkpoint on shared storage")
     local_s: float = assumption(COPY_TIMES["local_s"], "writing a local checkpoint")
     transfer_s: float = assumption(COPY_TIMES["transfer_s"], "moving a node's state to another node")
     memory_s: float = assumption(COPY_TIMES["memory_s"], "restoring from the node's own memory")
@@ -149,11 +165,11 @@ def young_daly_steps(job: Job) -> int:
     return round(math.sqrt(2 * job.stall_s * job.between_faults_s) / job.step_s)
 
 
-def replicated_local_checkpoints(job: Job, shares: Mapping[str, float], *, write_s: float) -> Loss:
+def replicated_in_memory(job: Job, shares: Mapping[str, float]) -> Loss:
     """Return the loss with Young and Daly's interval. Only a lost node has to wait for the replication."""
-    steps = max(young_daly_steps(job), math.ceil((write_s + job.transfer_s) / job.step_s))
-    ways = {kind: Way(job.restore_s(kind), job.behind_s(steps, write_s)) for kind in shares}
-    ways["node"] = Way(job.transfer_s, job.behind_s(steps, write_s + job.transfer_s))
+    steps = max(young_daly_steps(job), math.ceil(job.transfer_s / job.step_s))
+    ways = {kind: Way(job.restore_s(kind), job.behind_s(steps)) for kind in shares}
+    ways["node"] = Way(job.transfer_s, job.behind_s(steps, job.transfer_s))
     return weighted(job, shares, ways, copy_steps=steps)
 
 
@@ -163,7 +179,6 @@ def blocking_replication(job: Job, shares: Mapping[str, float]) -> Loss:
     The training thread exchanges the shards between GPUs, and waits until both are on the host. So the replica is ready
     with the write. The time of the exchange is left out.
     """
-    job = replace(job, stall_s=2 * job.stall_s)
     steps = max(young_daly_steps(job), math.ceil(job.local_s / job.step_s))
     ways = {kind: Way(job.restore_s(kind), job.behind_s(steps, job.local_s)) for kind in shares}
     return weighted(job, shares, ways, copy_steps=steps)
@@ -227,7 +242,7 @@ def loss_at(intervals: Intervals, job: Job, shares: Mapping[str, float], sources
     A fault that arrives during the update has no rescue. It resumes as the kind `update` does, or from a written
     checkpoint if it takes the node's memory with it.
     """
-    staged_behind_s = job.behind_s(intervals.staged)
+    staged_behind_s = job.behind_s(intervals.staged, job.to_host_s)  # a step is safe only once its transfer has ended
 
     def without_rescue(kind: str, source: Source) -> Way:
         if source is Source.EARLIER:
@@ -243,7 +258,7 @@ def loss_at(intervals: Intervals, job: Job, shares: Mapping[str, float], sources
         if sources[kind] is not Source.RESCUE:
             return without_rescue(kind, sources[kind])
         in_update = without_rescue(kind, sources["update"])
-        rescue_s = job.stall_s + job.restore_s(kind)
+        rescue_s = job.stall_s + job.to_host_s + job.restore_s(kind)
         restore_s = (1 - UPDATE_SHARE) * rescue_s + UPDATE_SHARE * in_update.restore_s
         return Way(restore_s, UPDATE_SHARE * in_update.behind_s)
 
@@ -294,65 +309,83 @@ class Restarts(NamedTuple):
 EQUAL_RESTARTS = Restarts()
 
 
+class Copies(NamedTuple):
+    """Gives a job the stall of one system. cpu: None if all systems take the job's own `stall_s`."""
+
+    cpu: Stalls | None = None
+
+    def of_perdure(self, job: Job, *, awaited_transfers: int = 0) -> Job:
+        if self.cpu is None:
+            return job
+        return replace(job, stall_s=self.cpu.perdure_s + awaited_transfers * job.to_host_s)
+
+    def of_peer(self, job: Job, *, awaited_transfers: int = 1) -> Job:
+        if self.cpu is None:
+            return job
+        return replace(job, stall_s=self.cpu.peer_s + awaited_transfers * job.to_host_s)
+
+
+EQUAL_COPIES = Copies()
+
+
 def losses_of(
-    job: Job, shares: Mapping[str, float], matrix: Mapping[str, Any], layout: str, restarts: Restarts = EQUAL_RESTARTS
+    job: Job,
+    shares: Mapping[str, float],
+    matrix: Mapping[str, Any],
+    layout: str,
+    restarts: Restarts = EQUAL_RESTARTS,
+    copies: Copies = EQUAL_COPIES,
 ) -> dict[str, Loss]:
-    """Return the loss under each system that can run a layout."""
-    forked = restarts.of(job, has_imports=False)
-    launched = restarts.of(job, has_imports=True)
-    large_sources = sources_of(matrix, layout, "large")
+    """Return the loss under each system that is compared in a layout."""
+
+    def replicated(compilation: Compilation, *, awaited_transfers: int = 0) -> Loss:
+        restarted = restarts.of(job, has_imports=False, compilation=compilation)
+        ours = copies.of_perdure(restarted, awaited_transfers=awaited_transfers)
+        return perdure(ours, shares, sources_of(matrix, layout, "large"), has_local_tier=True)
+
+    def nvrx(restarted: Job) -> Loss:
+        return blocking_replication(copies.of_peer(restarted, awaited_transfers=2), shares)
+
+    forked = copies.of_perdure(restarts.of(job, has_imports=False))
     default = perdure(forked, shares, sources_of(matrix, layout, "readme"), has_local_tier=False)
-    if layout == "bridge":  # without a local tier, the restart waits until the state in memory is in `save`
-        default = default._replace(idle_s=default.idle_s + (1 - shares["node"]) * job.durable_s)
-    losses = {
+    launched = restarts.of(job, has_imports=True)
+    if layout != "bridge":
+        losses = {REPLICATED: replicated(Compilation.IN_TURN), "perdure, default": default}
+        if layout == "hsdp":
+            return losses | {"torchft": torchft(copies.of_peer(launched), shares)}
+        return losses | {"lm-resiliency": replicated_in_memory(copies.of_peer(launched), shares)}
+    # Without a local tier, Bridge's restart waits until the state in memory is in `save`.
+    default = default._replace(idle_s=default.idle_s + (1 - shares["node"]) * job.durable_s)
+    return {
+        REPLICATED + IN_PROCESS: replicated(Compilation.KEPT),
+        f"{REPLICATED}{IN_PROCESS}, without the overlap": replicated(Compilation.KEPT, awaited_transfers=1),
+        NVRX + IN_PROCESS: nvrx(restarts.of(job, has_imports=False, compilation=Compilation.KEPT)),
+        f"{REPLICATED} --warm-up-stages": replicated(Compilation.AT_ONCE),
+        REPLICATED: replicated(Compilation.IN_TURN),
+        NVRX: nvrx(launched),
         "perdure, default": default,
-        REPLICATED: perdure(forked, shares, large_sources, has_local_tier=True),
-        "torchrun + DCP": durable_checkpoints_only(launched, shares),
-        NVRX: replicated_local_checkpoints(launched, shares, write_s=job.local_s),
+        "torchrun + DCP": durable_checkpoints_only(copies.of_peer(launched), shares),
     }
-    if layout == "bridge":
-        warmed_up = restarts.of(job, has_imports=False, compilation=Compilation.AT_ONCE)
-        in_process = restarts.of(job, has_imports=False, compilation=Compilation.KEPT)
-        losses[f"{REPLICATED} --warm-up-stages"] = perdure(warmed_up, shares, large_sources, has_local_tier=True)
-        losses[f"{REPLICATED}, in process"] = perdure(in_process, shares, large_sources, has_local_tier=True)
-        losses[f"{NVRX}, in process"] = replicated_local_checkpoints(in_process, shares, write_s=job.local_s)
-    else:  # the checkpoints of lm-resiliency stay in memory
-        losses["lm-resiliency"] = replicated_local_checkpoints(launched, shares, write_s=0.0)
-    if layout == "hsdp":
-        losses["torchft"] = torchft(launched, shares)
-    return losses
 
 
-def own_stalls(
-    job: Job, shares: Mapping[str, float], matrix: Mapping[str, Any], restarts: Restarts = EQUAL_RESTARTS
+def rows_of(
+    job: Job, shares: Mapping[str, float], matrix: Mapping[str, Any], restarts: Restarts, *, has_own_stalls: bool
 ) -> list[dict[str, Any]]:
-    """Return the rows of a sharded job in which each system has its own stall."""
-    layout = "bridge" if "bridge" in layouts_of(matrix) else "fsdp2"
-    sources = sources_of(matrix, layout, "large")
-    forked = restarts.of(job, has_imports=False)
-    cases: list[tuple[str, float, str, float]] = []
-    for shape, stall_s in OVERLAPPED_STALLS_S.items():
-        lost_s = sum(perdure(replace(forked, stall_s=stall_s), shares, sources, has_local_tier=True))
-        lost_s += job.stall_s  # a step is safe only once its transfer has ended
-        cases.append((REPLICATED, stall_s, f"measured for {shape}, if the transfer overlaps the next step", lost_s))
-    lost_s = sum(blocking_replication(restarts.of(job, has_imports=True), shares))
-    cases.append((NVRX, 2 * job.stall_s, "the source of 0.7.1 waits for two shards to reach the host", lost_s))
-    return [
-        {"system": system, "stall_s": round(stall_s, 3), "basis": basis, "lost": round(lost_s / 60, 1)}
-        for system, stall_s, basis, lost_s in cases
-    ]
-
-
-def equal_stalls(
-    job: Job, shares: Mapping[str, float], matrix: Mapping[str, Any], restarts: Restarts
-) -> list[dict[str, Any]]:
-    """Return a row for each layout and system."""
+    """Return a row for each layout, model and system. Bridge's have the ratio to NVRx with the same kind of restart."""
     rows: list[dict[str, Any]] = []
     for layout in layouts_of(matrix):
-        title = LAYOUTS[layout]
-        for system, loss in losses_of(job, shares, matrix, layout, restarts).items():
-            minutes = {"lost": sum(loss), "idle": loss.idle_s, "repeated": loss.repeated_s, "copies": loss.copies_s}
-            rows.append({"layout": title, "system": system} | {name: round(s / 60, 1) for name, s in minutes.items()})
+        models = BRIDGE_STALLS if layout == "bridge" else OWN_LOOP_STALLS
+        for model, stalls in models.items():
+            copies = Copies(stalls) if has_own_stalls else EQUAL_COPIES
+            losses = losses_of(job, shares, matrix, layout, restarts, copies)
+            for system, loss in losses.items():
+                row: dict[str, Any] = {"layout": LAYOUTS[layout], "model": model, "system": system, "ratio": None}
+                parts = {"lost": sum(loss), "idle": loss.idle_s, "repeated": loss.repeated_s, "copies": loss.copies_s}
+                row |= {name: round(seconds / 60, 1) for name, seconds in parts.items()}
+                if layout == "bridge":
+                    rival = NVRX + IN_PROCESS if IN_PROCESS in system else NVRX
+                    row["ratio"] = round(sum(loss) / sum(losses[rival]), 2)
+                rows.append(row)
     return rows
 
 
@@ -367,40 +400,55 @@ def job_from(given: Mapping[str, float]) -> tuple[Job, Restart | None]:
 
 
 def result_of(name: str, options: argparse.Namespace) -> dict[str, Any]:
-    """Return the tables of one job. In each row, `lost` is the minutes with warm caches, and `lost_cold` with cold."""
+    """Return the rows of one job. `lost_cold` and `ratio_cold` are for cold caches, and all else for warm ones."""
     given = {key: value for key, value in vars(options).items() if isinstance(value, float)}
     job, parts = job_from(JOBS[name] | given)
     shares = shares_of(MIXES[options.mix])
     matrix = json.loads(options.matrix.read_text())
-    result: dict[str, Any] = {"job": name, "ranks": job.ranks, "rank_gb": round(job.rank_gb, 1)}
-    for key, compute in (("rows", equal_stalls), ("own_stalls", own_stalls)):
-        warm_rows = compute(job, shares, matrix, Restarts(parts))
-        cold_rows = compute(job, shares, matrix, Restarts(parts, is_cold=True))
-        result[key] = [warm | {"lost_cold": cold["lost"]} for warm, cold in zip(warm_rows, cold_rows, strict=True)]
-    return result
+    has_own_stalls = "stall_s" not in given
+    warm_rows = rows_of(job, shares, matrix, Restarts(parts), has_own_stalls=has_own_stalls)
+    cold_rows = rows_of(job, shares, matrix, Restarts(parts, is_cold=True), has_own_stalls=has_own_stalls)
+    rows = [
+        warm | {"lost_cold": cold["lost"], "ratio_cold": cold["ratio"]}
+        for warm, cold in zip(warm_rows, cold_rows, strict=True)
+    ]
+    return {"job": name, "ranks": job.ranks, "rank_gb": round(job.rank_gb, 1), "rows": rows}
 
 
-def print_rows(rows: list[dict[str, Any]]) -> None:
-    table: list[dict[str, str]] = []
-    for row in rows:
-        cells = {name: str(value) for name, value in row.items() if name != "lost_cold"}
-        if row["lost_cold"] != row["lost"]:
-            cells["lost"] += f" to {row['lost_cold']}"
-        table.append(cells)
-    harness.print_table([list(table[0]), *(list(cells.values()) for cells in table)])
-    print()
+def range_of(row: Mapping[str, Any], key: str, *, digits: int) -> str:
+    if row[key] is None:
+        return "-"
+    warm = f"{row[key]:.{digits}f}"
+    cold = f"{row[f'{key}_cold']:.{digits}f}"
+    return warm if warm == cold else f"{warm} to {cold}"
+
+
+def table_of(results: list[dict[str, Any]]) -> str:
+    """Return the table of docs/performance.md, in Markdown. It has the ratios of the last job."""
+    header = ["layout", "system"]
+    header += [f"{model}, {result['ranks']:,.0f} GPUs" for result in results for model in BRIDGE_STALLS]
+    header += [f"{model}, ratio to NVRx on {results[-1]['ranks']:,.0f}" for model in BRIDGE_STALLS]
+    cells: dict[tuple[str, str], list[str]] = {}
+    for result in results:
+        for row in result["rows"]:
+            cells.setdefault((row["layout"], row["system"]), []).append(range_of(row, "lost", digits=1))
+    for row in results[-1]["rows"]:
+        cells[row["layout"], row["system"]].append(range_of(row, "ratio", digits=2))
+    lines = [header, *([*names, *figures] for names, figures in cells.items())]
+    first, *others = (f"| {' | '.join(line)} |" for line in lines)
+    return "\n".join([first, "|---" * len(header) + "|", *others])
 
 
 def parse_options() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--json", action="store_true", help="print one JSON object instead of tables")
+    parser.add_argument("--json", action="store_true", help="print one JSON object with the parts of each loss")
     parser.add_argument("--jobs", nargs="+", choices=JOBS, default=list(JOBS), help="the jobs to compute")
     parser.add_argument("--mix", choices=MIXES, default="llama-3", help="the published counts of faults")
     parser.add_argument("--matrix", type=Path, default=MATRIX, help="the output of fault_mix.py --json")
     parser.add_argument("--parameters", type=float, default=LLAMA_PARAMETERS, help="the model's size (%(default)g)")
     for each in (*fields(Job), *fields(Restart)):
         meaning = each.metadata["help"]
-        if each.name != "restart_s":
+        if each.name not in ("restart_s", "stall_s"):
             meaning += f" ({each.default:g} in the first job)"
         parser.add_argument(f"--{each.name.replace('_', '-')}", type=float, help=meaning)
     options = parser.parse_args()
@@ -414,15 +462,12 @@ def main() -> None:
     options = parse_options()
     results = [result_of(name, options) for name in options.jobs]
     if options.json:
-        first_tables = {key: results[0][key] for key in ("rows", "own_stalls")}
-        print(json.dumps({"benchmark": "lost_minutes", **first_tables, "jobs": results}))
+        print(json.dumps({"benchmark": "lost_minutes", "rows": results[0]["rows"], "jobs": results}))
         return
-    for result in results:
-        print(f"{result['job']}: {result['ranks']:,.0f} GPUs, with {result['rank_gb']} GB of state per rank\n")
-        print_rows(result["rows"])
-        print_rows(result["own_stalls"])
+    print(table_of(results), end="\n\n")
     print("Minutes per fault. Computed from assumptions, and not measured: see --help.")
-    print("A range goes from warm to cold caches in the first step. The column idle is for warm ones.")
+    print("A range goes from warm to cold caches in the first step. --json has the parts of each loss.")
+    print("That perdure's transfer from the GPU overlaps the next step is an assumption.")
     print("perdure's rows lack the pinning of new staging buffers, whose time is unknown.")
 
 
