@@ -17,6 +17,7 @@ import shutil
 import subprocess
 import sys
 import tempfile
+import threading
 import time
 from pathlib import Path
 from typing import Any
@@ -25,7 +26,7 @@ from unittest import mock
 import trio
 import trio.testing
 from agent_events import Crowd
-from harness import Row, argument_parser, parse_options, progress, report
+from harness import BenchmarkFailed, Row, argument_parser, parse_options, progress, report
 from msgspec.structs import replace
 
 from perdure.cli.launch.controller_command import COLLECT_AFTER
@@ -45,15 +46,20 @@ from perdure.protocol.settings import Settings
 
 PERDURE = str(Path(sys.executable).with_name("perdure"))
 JOB, PER_NODE, DAY = "month", 8, 24 * 60
-SETTINGS = Settings(
-    save="/save",
-    save_interval=60,
-    most_recent_k=5,
-    non_persistent_local_ckpt_dir="/local",
-    non_persistent_save_interval=1,
-    replication=1,
-    min_world_size=1,
-)
+GIVEN: dict[str, Any] = {
+    "save": "/save",
+    "save_interval": 60,
+    "most_recent_k": 5,
+    "non_persistent_local_ckpt_dir": "/local",
+    "non_persistent_save_interval": 1,
+    "replication": 1,
+    "min_world_size": 1,
+    "replacement_timeout": 0.0,  # the defaults of these two depend on the cluster
+    "num_job_retries_on_failure": 2,
+}
+"""Each later controller gets these too. With other settings, it would begin a new attempt instead of taking over."""
+SETTINGS = Settings(**GIVEN)
+COMMAND_S = 120
 
 
 class ModelledJob:
@@ -166,13 +172,21 @@ def seconds_until(line: str, *arguments: str | Path, **environment: str) -> floa
     with subprocess.Popen(command, env=env, text=True, stdout=subprocess.PIPE, stderr=subprocess.STDOUT) as process:
         assert process.stdout is not None
         printed: list[str] = []
-        for each in process.stdout:
-            printed.append(each)
-            if line and line in each:
-                process.kill()
-                return time.monotonic() - began
-    assert not line, "".join(printed[-20:])
-    assert process.returncode == 0, "".join(printed[-20:])
+        deadline = threading.Timer(COMMAND_S, process.kill)
+        deadline.start()
+        try:
+            for each in process.stdout:
+                printed.append(each)
+                if line and line in each:
+                    process.kill()
+                    return time.monotonic() - began
+        finally:
+            deadline.cancel()
+    output = "".join(printed[-20:])
+    if line:
+        raise BenchmarkFailed(f"perdure {arguments[0]} has not printed {line!r} within {COMMAND_S} s\n{output}")
+    if process.returncode != 0:
+        raise BenchmarkFailed(f"perdure {arguments[0]} has ended with code {process.returncode}\n{output}")
     return time.monotonic() - began
 
 
@@ -183,7 +197,9 @@ def recover(run_dir: Path, journal: bytes, line: str, **environment: str) -> flo
         (copy / "journal").write_bytes(journal)
         for holder in copy.glob("leaders/*/holder"):
             os.utime(holder, (time.time() - 10, time.time() - 10))
-        return seconds_until(line, "controller", f"--job={JOB}", f"--run-dir={copy}", "--host=127.0.0.1", **environment)
+        where = [f"--job={JOB}", f"--run-dir={copy}", "--host=127.0.0.1"]
+        settings = [f"--{name.replace('_', '-')}={value}" for name, value in GIVEN.items()]
+        return seconds_until(line, "controller", *where, *settings, **environment)
 
 
 def cpu_s() -> float:

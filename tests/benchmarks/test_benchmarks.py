@@ -35,6 +35,12 @@ def test_a_round_costs_five_messages_for_each_agent() -> None:
     assert (costs["messages"], costs["messages_to_plan"]) == (5 * 300 + 1, 3 * 300 + 1)
 
 
+def test_the_long_job_is_taken_over_requeued_and_inspected() -> None:
+    done = run("long_job.py", "--json", "--ranks=16", "--days=1", "--faults=1", "--minutes=2")
+    assert done.returncode == 0, done.stderr
+    assert {row["metric"] for row in json.loads(done.stdout)["rows"]} >= {"takeover", "requeue", "inspect"}
+
+
 @pytest.mark.parametrize("script", SCRIPTS)
 def test_every_benchmark_has_help(script: str) -> None:
     shown = run(script, "--help")
