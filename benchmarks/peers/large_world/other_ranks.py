@@ -23,6 +23,8 @@ from perdure.worker_runtime.rank.rescue import state_backups
 from perdure.worker_runtime.training.exchange import Exchange
 
 CONNECT_S = 600.0
+PIECES = 400
+"""The checksums of each other rank. This is an estimate for a large model with a distributed optimizer."""
 STORE_REQUESTS = ("set", "get", "add", "check", "wait", "append", "compare_set", "multi_get", "multi_set", "delete_key")
 
 
@@ -114,13 +116,13 @@ _LEFT_BY_ALL = unrequested_tensors._left_by_all
 
 
 def _list_checksums(ranks, finder, hashed):
-    """With a distributed optimizer, every rank has other bytes than all others."""
+    """With a distributed optimizer, every rank has other bytes than all others. So all abstain once rank 0 does."""
     store = finder._store
     key = partial(finder._key, hashed.save)
     for rank in ranks:
-        if hashed.checksums:
-            checksums = [os.urandom(len(checksum)) for checksum in hashed.checksums]
-            data = msgspec.msgpack.encode((checksums, hashed.sizes))
+        if hashed.checksums and not finder._shares_nothing:
+            checksums = [os.urandom(len(hashed.checksums[0])) for _ in range(PIECES)]
+            data = msgspec.msgpack.encode((checksums, [max(hashed.sizes)] * PIECES))
             name = digest_of(data).hex()
             store.set(key("list", name), data)
             store.append(key("members"), f"{rank}:{name} ")
