@@ -26,7 +26,8 @@ Breaking them safely
   the duplicate is used only if it has the expected inode.
 
 Two kinds of wait have no connection to break. `_knock` ends the wait for a peer that has not connected yet, and
-`gloo_waits.py` ends a wait that gloo has lost track of.
+`gloo_waits.py` ends a wait that gloo has lost track of. A group waits for its peers to connect while it is created, or
+in any operation if it is lazy.
 """
 
 import contextlib
@@ -38,16 +39,19 @@ import threading
 from collections.abc import Generator, Iterable
 
 KNOCKS = 4096
-"""The maximum number of peers that `_knock` stands in for."""
+"""The maximum number of peers that `_knock` stands in for while a group is created."""
 KNOCK_LIMIT_S = 0.2
 """The timeout for each connection of `_knock`."""
 
 _FDS = "/proc/self/fd"
+_TRUE_FOR_TORCH = ("1", "t", "true", "y", "yes")
 _EPOLL = "anon_inode:[eventpoll]"
 _WATCHED = re.compile(rb"^tfd: *(\d+) .* ino: *([0-9a-f]+)", re.MULTILINE)
 
 _listeners: set[int] = set()
 """The listener inodes of all gloo devices. They are process-wide, because a device may outlive its round."""
+_lazy_sizes: dict[int, int] = {}
+"""The size of each lazy group that has not been aborted, by the inode of its listener."""
 
 
 class GlooConnections:
@@ -62,14 +66,18 @@ class GlooConnections:
         self._lock = threading.Lock()
 
     @contextlib.contextmanager
-    def opening(self) -> Generator[None]:
+    def opening(self, group_size: int = 0) -> Generator[None]:
         """Record listening sockets that appear during the block as gloo's. Wrap torch's creation of a group in this."""
+        is_lazy = os.environ.get("TORCH_GLOO_LAZY_INIT", "").lower() in _TRUE_FOR_TORCH
         before = {inode for _, inode in _fds()[0]}
         self._opening.append(before)
         try:
             yield
         finally:
-            _listeners.update(_listening(_fds()[0], before))
+            opened = _listening(_fds()[0], before)
+            _listeners.update(opened)
+            if is_lazy:
+                _lazy_sizes.update(dict.fromkeys(opened, group_size))
             self._opening.remove(before)
 
     def close(self) -> None:
@@ -96,12 +104,14 @@ class GlooConnections:
             for fd, inode in sockets:
                 if inode in fresh and inode not in self._knocked:
                     self._knocked.add(inode)
-                    _knock(fd, self._world_size)
+                    _knock(fd, min(self._world_size + 1, KNOCKS))
+                elif inode in _lazy_sizes:
+                    _knock(fd, _lazy_sizes.pop(inode))
             if self._store_port:
                 _shut_down([(fd, inode) for fd, inode in sockets if inode not in done], self._store_port)
 
 
-def _knock(listener: int, world_size: int) -> None:
+def _knock(listener: int, peers: int) -> None:
     """End a gloo device's wait for peers that may never connect, by connecting in their place and hanging up.
 
     For each pair of ranks, one side waits for a connection that starts with the pair's sequence number: 8 bytes,
@@ -110,7 +120,7 @@ def _knock(listener: int, world_size: int) -> None:
     """
     with contextlib.suppress(OSError), socket.socket(fileno=os.dup(listener)) as copy:
         address = copy.getsockname()
-        for number in range(min(world_size + 1, KNOCKS)):
+        for number in range(peers):
             with socket.socket(copy.family, socket.SOCK_STREAM) as peer:
                 peer.settimeout(KNOCK_LIMIT_S)
                 peer.connect(address)

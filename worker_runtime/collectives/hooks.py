@@ -180,7 +180,7 @@ class TorchHooks:
                 self.watchdog.correct_variables()
             with timed_groups():
                 self._await_ranks(call)
-                with connections.opening() if may_create_gloo(call) else nullcontext():
+                with connections.opening(call.get(0, "group_size")) if may_create_gloo(call) else nullcontext():
                     made = original(*args, **kwargs)
             if is_member and (timeout_s := self.watchdog.correct_timeout(_group_in(made))):
                 self._note_nccl(timeout_s)

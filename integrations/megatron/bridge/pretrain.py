@@ -37,6 +37,7 @@ from ..commands import SAVE_NOW
 from ..data_order import BUILD_LOADERS, Loaded, check_data_order, first_world_size
 from ..end_of_data import watch_end_of_data
 from ..features import log_features
+from ..lazy_gloo import connect_gloo_lazily
 from ..log_files import guard_progress_log
 from ..options.built import BuiltOptions
 from ..options.kept import KEPT_OPTIONS
@@ -194,6 +195,7 @@ def _run_resiliently(
             _leave_faults_to_perdure(patches)
             guard_progress_log(patches, round, _module("train"), config)
             watch_blend(patches, round, "dataset.path_to_cache")
+            connect_gloo_lazily(patches)
             latest.cfg = config
             latest.start_time = first_start_time(round, config.train, state.start_time)
             bridge = Bridge(latest, callbacks)

@@ -44,6 +44,7 @@ from ..commands import LIVE_SETTINGS, SAVE_NOW, declare_limits
 from ..data_order import BUILD_LOADERS, Loaded, check_data_order, first_world_size
 from ..end_of_data import watch_end_of_data
 from ..features import log_features
+from ..lazy_gloo import connect_gloo_lazily
 from ..log_files import guard_progress_log
 from ..options.built import BuiltOptions
 from ..options.kept import KEPT_OPTIONS
@@ -258,6 +259,7 @@ class _Pretraining:
         _serve_features(patches, blocks)
         guard_progress_log(patches, round, _module("training"), config)
         watch_blend(patches, round, "--data-cache-path")
+        connect_gloo_lazily(patches)
         if config.checkpoint.async_save and not was_async:  # the launcher has turned it on
             config.checkpoint.use_persistent_ckpt_worker = True  # newer versions require that
         megatron = MegatronLM(round, config, callbacks)
