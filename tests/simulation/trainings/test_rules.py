@@ -132,6 +132,8 @@ REGRESSIONS = {
     12_000_402: "the newest due step is lost, and an earlier one is only on the local tier",
     12_000_105: "a writer dies in a stop, and the local tier of another node is full",
     13_000_215: "the ranks crash in the step after which they were to stop",
+    18_000_031: "a standby checkpoint fails with its writer, and is deleted before the rank's death is reported",
+    18_000_046: "a standby checkpoint fails with its writer, soon after the repair of a failing tier",
     18_500_403: "the writer of a dead rank dies with its standby checkpoint",
     6_457_427: "a deleted local checkpoint has repeated a step below a quarantined one",
     6_464_151: "a node is lost just before a preemption, while its writes continue",

@@ -13,7 +13,7 @@ from .....protocol.reports.risk import Gap, Protection
 from ...state.job_state import JobState
 from ...state.risk import Source, WorkAtRisk
 from ...state.round import RoundState
-from ...state.saves import CheckpointRecord
+from ...state.saves import CheckpointRecord, TierState
 from ..trust import trust
 
 JITTER_S = 5.0
@@ -129,6 +129,11 @@ def _unfinished_write(job: JobState, setback: Setback) -> Explanation | None:
     if job.speeds.forgone.round >= max(setback.round, 0):
         return _TOO_COSTLY
     if job.speeds.failing:
+        # A tier counts as failing until its next checkpoint, so it may work again.
+        tiers = [on_tier for record in _later_standbys(job, setback) for on_tier in record.on.values()]
+        was_refused = any(failure.is_storage_error for on_tier in tiers for failure in on_tier.failures.values())
+        if tiers and all(on_tier.failed for on_tier in tiers) and not was_refused:
+            return _DEAD_WRITER
         tier = min(tier.value for tier in job.speeds.failing)
         return Explanation(LossReason.FAILING_STORAGE, f"the {tier} tier is failing")
     return None
@@ -163,10 +168,19 @@ def _stale_checkpoint(job: JobState, setback: Setback, work: WorkAtRisk) -> Expl
     for tally in job.saves.tallies.values():
         if (tally.missing_last_step or 0) > setback.kept_step:
             return _LATE
-    standbys = (job.saves.records.get(save) for save in job.round.standbys.ranks if save.step > setback.kept_step)
-    if any(on_tier.failed for record in standbys if record is not None for on_tier in record.on.values()):
+    standbys = _later_standbys(job, setback)
+    if any(on_tier.failed for record in standbys for on_tier in record.on.values()):
+        return _DEAD_WRITER
+    # A dead rank's writer may fail long before the report of that death, and a deletion erases the failures.
+    if standbys and any(on_tier.state is TierState.DELETED for on_tier in standbys[-1].on.values()):
         return _DEAD_WRITER
     return _UNEXPLAINED
+
+
+def _later_standbys(job: JobState, setback: Setback) -> list[CheckpointRecord]:
+    """Return the round's standby checkpoints that would have kept more steps, the newest last."""
+    later = sorted(save for save in job.round.standbys.ranks if save.step > setback.kept_step)
+    return [job.saves.records[save] for save in later if save in job.saves.records]
 
 
 def _may_be_writing(job: JobState, setback: Setback, stated_steps: int, protection: Protection) -> bool:
