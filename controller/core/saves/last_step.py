@@ -20,10 +20,20 @@ def checked_end(job: JobState, reason: str) -> tuple[int, str]:
     if job.copy.is_active or (job.copy.phase is CopyPhase.IDLE and copy_choice.choose(job) is not None):
         return ExitCode.COMPLETED, reason
     _conclude(job)
-    if job.settings.require_stored and (why := outcomes.unstored(job)):
+    if job.settings.require_stored and (why := outcomes.unstored(job) or _lost_with_node(job)):
         early_end = "" if job.completes_training else f" ({reason})"
         return ExitCode.NOT_STORED, f"the work is not stored{early_end}: {why}"
     return ExitCode.COMPLETED, reason
+
+
+def _lost_with_node(job: JobState) -> str | None:
+    """Return why a job without `save` no longer has the last step, which it had stored on its nodes."""
+    if job.settings.save is not None or not any(record.agent.lost for record in job.round.assignments.values()):
+        return None
+    index, step = outcomes.current(job).required
+    if index != job.round.index or step <= outcomes.newest_stored_step(job):
+        return None
+    return f"the checkpoint of the last step, {step}, was on the local tier of a node that is lost"
 
 
 def _conclude(job: JobState) -> None:

@@ -132,6 +132,7 @@ REGRESSIONS = {
     12_000_402: "the newest due step is lost, and an earlier one is only on the local tier",
     12_000_105: "a writer dies in a stop, and the local tier of another node is full",
     13_000_215: "the ranks crash in the step after which they were to stop",
+    16_000_176: "without `save`, a stop loses the node that has its last step",
     18_000_031: "a standby checkpoint fails with its writer, and is deleted before the rank's death is reported",
     18_000_046: "a standby checkpoint fails with its writer, soon after the repair of a failing tier",
     18_500_403: "the writer of a dead rank dies with its standby checkpoint",
