@@ -8,6 +8,7 @@ import pytest
 
 from perdure.controller.core.job import RULES
 from perdure.controller.core.phases import copying, operator_rollback, planning, tentative_restart
+from perdure.controller.core.policies.moves import plans
 from perdure.controller.core.policies.retries import escalation, giving_up
 from perdure.controller.core.saves.after_fault import rescue, write_policy, writes
 from perdure.controller.core.saves.resume import rollback
@@ -259,7 +260,7 @@ FAULTS = {
     ),
     "a reload proceeds after its save has failed": (
         Rule.PLANNED, "back from step", 43,
-        [(tentative_restart, "make_tentative", returns(None))],
+        [(plans, "make_tentative", returns(None))],
     ),
     "a reload starts code that does not compile": (
         Rule.PLANNED, "a healthy job ends", 14,
