@@ -29,6 +29,7 @@ SMALLEST_SIZES = {
     "report_bursts.py": ["--ranks=256"],
     "scale.py": ["--ranks=16", "--rounds=1", "--steady=0.1"],
     "tolerance.py": ["--runs=1", "--steps=1", "--experts=2"],
+    "transfer.py": ["--ranks=2", "--chunks=1", "--runs=1"],
     "kept_code.py": ["--runs=1", "--modules=2"],
 }
 """The benchmarks that have no test of their own, and need only a few seconds of CPU time and no peer's package."""
