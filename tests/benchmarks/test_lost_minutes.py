@@ -222,26 +222,29 @@ def test_the_manual_has_the_computed_minutes(model, output):
     assert f"against {range_of(other[REPLICATED])} with" in MANUAL
 
 
-@pytest.mark.xfail(reason="docs/bridge.md has the shares for a durable checkpoint that loads in 65 s")
 def test_the_guide_has_the_share_of_the_time_that_the_tier_saves(output):
     shares = {}
-    for gpus in (256, 512, 1024, 8192):
+    for gpus in (128, 256, 1024, 8192):
         between_faults_s = 24 * 3600 * 1024 / gpus
         name = "llama-405b-8192" if gpus == 8192 else "llama-405b-1024"
         rows = bridge_rows(output("--jobs", name, f"--ranks={gpus}", f"--between-faults-s={between_faults_s}"))
         lost = {system: row["lost"] for system, row in rows.items()}
         shares[gpus] = 100 * (lost["perdure, default"] - lost[REPLICATED]) * 60 / between_faults_s
-    assert shares[512] < 0.1 < shares[1024], "the tier no longer pays from about 1,000 GPUs"
-    on_256, _, on_1024, on_8192 = (f"{share:.2f} %" for share in shares.values())
+    assert shares[128] < 0.1 < shares[256], "the tier no longer pays from a few hundred GPUs"
+    _, on_256, on_1024, on_8192 = (f"{share:.2f} %" for share in shares.values())
     assert f"{on_256} of the job's time on 256 GPUs, {on_1024} on 1,024, and {on_8192} on 8,192" in GUIDE
 
 
-def test_the_computed_minutes_differ_from_those_of_nvrx_as_the_readme_says(output):
-    assert "differ by at most a minute" in README
-    for job in output("--stall-s=0.3")["jobs"]:
-        rows = bridge_rows(job)
-        for restart, caches in product(("", ", in process"), ("lost", "lost_cold")):
-            assert round(abs(rows[REPLICATED + restart][caches] - rows[NVRX + restart][caches]), 1) <= 1
+def test_the_readme_has_the_ratios_to_nvrx(output):
+    (job,) = output("--jobs=llama-405b-1024")["jobs"]
+
+    def ratios(system):
+        return (f"{bridge_rows(job, kind)[system]['ratio']:.2f}" for kind in ("dense", "experts"))
+
+    dense, experts = ratios(f"{REPLICATED}, in process")
+    assert f"{dense} of NVRx's minutes with a dense model, and {experts} with experts" in README
+    dense, experts = ratios(f"{REPLICATED}, in process, without the overlap")
+    assert f"Without the overlap, the ratios are {dense} and {experts}" in README
 
 
 def test_the_readmes_bridge_table_has_the_manuals_figures():

@@ -182,7 +182,7 @@ class SimController:
         del self._behind[_id(agent)]
         name = self._peers.drop(_id(agent))
         if name is not None:
-            self.decide(LinkLost(name))
+            self.decide(LinkLost(name, step=self.world.pinged_step()))
 
     def received(self, agent: SimAgent, connection: Connection, frame: bytes) -> None:
         if not self.up or self._behind.get(_id(agent), (None, None))[1] is not connection:
@@ -233,7 +233,7 @@ class SimController:
             age = self.clock.now - peer.last_received_at
             if age >= limit:
                 self._end_session(peer)
-                self.decide(Silent(peer.agent, age))
+                self.decide(Silent(peer.agent, age, self.world.pinged_step()))
         abort_s = early_loss.limit_s(self.job.state)
         if self.up and abort_s is not None and (event := self._peers.ignored_abort(self.clock.now, abort_s)):
             self.decide(event)

@@ -119,6 +119,10 @@ class World:
         """Check the invariants after the controller has answered an event with `commands`."""
         check_job(self)
 
+    def pinged_step(self) -> int:
+        """Stands in for the progress reports. Real ones may lack the last second."""
+        return -1
+
     def function_s(self, index: int) -> float:
         return self._function_s + 0.01 * (index % 7) + self.clock.chance.uniform(0.0, 0.1)
 

@@ -120,9 +120,8 @@ def _due_step(job: JobState) -> int:
     # The writers may have ended before any report on `save`.
     for record in job.saves.records.values():
         is_for_save = record.seen and record.alone is None and record.kind is CheckpointKind.REGULAR
-        key = (record.save.round, record.step)
-        if is_for_save and key > known.skipped and record.local.sound and record.function == job.round_function:
-            meant.append(key)
+        if is_for_save and not record.is_skipped and record.local.sound and record.function == job.round_function:
+            meant.append((record.save.round, record.step))
     # Beyond the step from which this round has resumed, as after a rollback, an earlier round's steps are undone.
     resumed_step = job.round.resumed_step or 0
     steps = [step if index == job.round.index else min(step, resumed_step) for index, step in meant]

@@ -48,6 +48,7 @@ def _conclude(job: JobState) -> None:
         resumed = round.resumed_step or 0
         pinged = [record.state.step for record in round.assignments.values() if record.state.round == round.index]
         pinged += [report.fault.step for report in round.faults.reports.values()]  # of processes that are replaced
+        pinged.append(round.reported_step)  # of nodes that are lost
         reached = max(resumed, round.checkpoints.saved_step, *pinged)  # if no step was agreed, as between rounds
         if round.rescue.step > 0:
             outcomes.require_stop(job, round.rescue.step)

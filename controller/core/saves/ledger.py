@@ -422,6 +422,7 @@ def _failed(job: JobState, report: SaveReport, *, from_scan: bool) -> None:
     is_missed = report.failure is not ShardFailure.GIVEN_UP and record.kind is not CheckpointKind.STANDBY
     if is_missed and report.tier is outcomes.storing_tier(job):
         outcomes.note_shard_failed(job, report)
+        record.is_skipped |= report.failure.is_harmless_skip
     _note_error(job, record, report, is_copy=False)
     # A rescue may write the shard again, so a failure at its step is not final.
     if not on_tier.dropped and 0 <= report.rank < record.world_size and record.step != job.round.rescue.step:

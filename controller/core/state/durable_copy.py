@@ -49,7 +49,7 @@ class DurableCopy(msgspec.Struct):
     inherited_step: int = 0
     """The previous attempt's `uncopied_step`."""
     reviewed: tuple[object, ...] = ()
-    """The inputs of the latest decision; see `copying.needs_review`."""
+    """The inputs of the latest decision; see `copying._has_news`."""
     suspects: set[SaveId] = set()
     """The checkpoints that were in quarantine when the job began to end."""
     is_all_stored: bool | None = None

@@ -99,6 +99,10 @@ class Attempt(World):
     def wall(self) -> float:
         return self.started_at + self.clock.now
 
+    def pinged_step(self) -> int:
+        index = self.controller.job.state.round.index
+        return next((each.step for each in self.rounds if each.index == index), -1)
+
     def covers(self, situation: str) -> None:
         self.covered.add(situation)
 
