@@ -77,6 +77,8 @@ def conclude(job: JobState) -> None:
         _blame(job, node, down[node])
     if len(recent) > MOST_NODES:
         _blame_fabric(job, list(recent), is_new=bool(flapped) or job.ports.outage_round != job.round.index - 1)
+        for node in recent.keys() - job.ports.beyond_outage:
+            _take_back_blame(job, node)
         return
     # The training has gone on without these ports. They are counted apart, so that they cannot hide a new failure.
     older = [node for node in down if node not in recent and not job.nodes.has(node, Reason.PORT_FAILED_BEFORE)]
@@ -138,6 +140,15 @@ def _blame(job: JobState, node: str, failure: _Failure) -> None:
         consequence = "a hot spare takes over if there is one"
     host = job.roster.on_node(node)[0].host
     job.log(NodeHealthEvent(f"node {node}: {failure.text}; {consequence}", level="warning", host=host))
+
+
+def _take_back_blame(job: JobState, node: str) -> None:
+    """Clear a node that was blamed since the last progress, because it may only have reported the outage first."""
+    doubt = job.nodes.of(Reason.PORT_FAILED_BEFORE).get(node)
+    if doubt is None or job.has_advanced(doubt.since):
+        return
+    for reason in (Reason.PORT_FAILED_BEFORE, Reason.FLAPPED, Reason.DEAD_PORT):
+        job.nodes.clear(reason, [node, *job.roster.slots_on(node)])
 
 
 def _blame_fabric(job: JobState, nodes: list[str], *, is_new: bool) -> None:

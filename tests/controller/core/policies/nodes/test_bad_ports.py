@@ -150,6 +150,14 @@ def test_ports_that_fail_together_on_three_nodes_blame_none(findings):
     assert "3 nodes together" in line
 
 
+def test_the_node_that_reports_an_outage_first_is_cleared_when_the_others_follow():
+    core = start()
+    fail(core, n3=[DOWN])
+    assert list(core.state.nodes_to_avoid()) == ["host3"]
+    fail(core, **{agent: [DOWN] for agent in core.nodes})
+    assert not core.state.nodes_to_avoid()
+
+
 def test_a_node_that_has_no_port_left_is_blamed_during_an_outage():
     core = start(nodes=5, ranks=4, slots=2, ports=[[400, 400]] * 5)
     other = HealthFinding(Problem.LINK_DOWN, "the link of mlx5_1 port 1 is down", 1)
