@@ -585,7 +585,8 @@ class LeafOutage(FabricOutage):
             each.ports[self.index].go_down(self)
 
     def _unreachable(self, round: Round) -> list[Node]:
-        return [node for node in round.nodes if node.ports[self.index] not in round.skipped_ports]
+        down = [node for node in round.nodes if node.ports[self.index] in node.inactive_ports(round.clock.now)]
+        return [node for node in down if node.ports[self.index] not in round.skipped_ports]
 
     def blocks_path(self, nodes: list[Node], rail: int) -> bool:
         return False

@@ -85,7 +85,11 @@ class Node:
     def repair(self) -> None:
         self.defects.clear()
         self.gpu_findings.clear()
-        self.ports = _new_ports()
+        # A repair does not end the reboot of a switch.
+        self.ports = [
+            Port(down_until=port.down_until, cause=port.cause) if port.down_until < math.inf else Port()
+            for port in self.ports
+        ]
         self.is_down = False
 
 

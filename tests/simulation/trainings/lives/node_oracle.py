@@ -100,7 +100,10 @@ class NodeOracle:
                 move.is_called_off |= any(node.name in line.text for node in move.nodes)
         elif line.event in ANNOUNCEMENTS and re.search(ANNOUNCEMENTS[line.event], line.brief or line.text):
             names = [line.fields["node"]] if "node" in line.fields else _NODE.findall(line.text)
-            self._moves.append(Move([self._by_name[name] for name in dict.fromkeys(names)], line.text))
+            nodes = [self._by_name[name] for name in dict.fromkeys(names)]
+            # The job may plan a restart while a rank hangs, before any timeout has shown that.
+            has_unseen_fault = line.event == "planned" and self._life.attempt.round.cause is not None
+            self._moves.append(Move(nodes, line.text, is_disturbed=has_unseen_fault))
 
     def _note_straggler(self, line: Log) -> None:
         for rank in line.fields["ranks"]:
