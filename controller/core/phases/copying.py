@@ -148,9 +148,14 @@ def _are_ranks_writing(job: JobState, step: int) -> bool:
         is_for_save = record.alone is not Tier.LOCAL and record.kind is not CheckpointKind.STANDBY
         is_open = record.durable.state is TierState.WRITING and not job.copy.is_copying(record.save)
         is_awaited = is_for_save and is_open and record.step >= step and job.is_of_round(record.save)
-        if is_awaited and not record.durable.cannot_complete(record.world_size):
+        if is_awaited and not record.durable.cannot_complete(record.world_size) and not _has_lost_writer(job, record):
             return True
     return False
+
+
+def _has_lost_writer(job: JobState, record: CheckpointRecord) -> bool:
+    """Whether a shard went with its agent. After the training's last step, that ends no round."""
+    return any(slot.agent.lost and rank not in record.durable.digests for rank, slot in job.round.assignments.items())
 
 
 def _begin_final_copy(job: JobState) -> bool:

@@ -257,6 +257,9 @@ class Attempt(World):
             rules.check_resume(self, round)
         if not round.is_abandoned and resume is not None and resume.branch < round.branch:
             self.training.base_step = resume.step  # a later job may ignore a rollback that has failed
+        for checkpoint in self.training.disks.checkpoints.values():
+            if self.training.owns(checkpoint) and checkpoint.step > round.step and not round.is_abandoned:
+                checkpoint.is_due = False  # the training has gone back, so this step no longer exists
         self.idle_rounds += bool(self.rounds and self.rounds[-1].faults)
         if self.rounds and not self.rounds[-1].has_failed:
             self.covers("planned round")

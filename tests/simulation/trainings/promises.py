@@ -97,6 +97,7 @@ def check_copies(attempt: Attempt) -> None:
     unless = {
         Exemption.OUTAGE: attempt.clock.now < next_try_at + REACTION_S,
         Exemption.SUSPECT_STATE: attempt.controller.job.state.phase is JobPhase.ABORTING,  # a fault is being judged
+        Exemption.SLOW_WRITE: attempt.controller.job.state.awaits_reconnection,  # an absent agent's rank may be writing
     }
     if is_exempt(unless):
         attempt.idle_since = inf

@@ -64,6 +64,7 @@ def answer_offers(job: JobState, *, may_wait: bool = True) -> bool:
     state = round.rescue
     offers = state.offers
     if state.unsettled is not None:
+        _leave_time_for_rescue(job)
         may_wait = may_wait and job.is_pending(Timer.WRITE)
         if may_wait and writes.is_unsettled(job, state.unsettled):
             return False
@@ -84,6 +85,7 @@ def answer_offers(job: JobState, *, may_wait: bool = True) -> bool:
     except Unsettled as unsettled:
         state.unsettled = unsettled.key
         job.arm(Timer.WRITE, SETTLE_S)
+        _leave_time_for_rescue(job)
         return False
     except NoRescue as refusal:
         is_lost = newest < 0 or (safety.usable_step(job) < newest and not standbys.holds_step(job, newest))
@@ -101,6 +103,13 @@ def answer_offers(job: JobState, *, may_wait: bool = True) -> bool:
     if job.speeds.forgone.round != round.index:  # a step that was only too costly to save may be rescued next time
         job.saves.furthest_offer = max(job.saves.furthest_offer, (job.completed, newest))
     return False
+
+
+def _leave_time_for_rescue(job: JobState) -> None:
+    """Limit the wait for an unsettled write to the first half of a stop's time."""
+    stop = job.stop
+    if stop.request is not None and Timer.WRITE in job.timers:
+        job.timers[Timer.WRITE] = min(job.timers[Timer.WRITE], max((stop.began + stop.until) / 2, job.now))
 
 
 def _awaits_gpu_checks(job: JobState) -> bool:

@@ -127,7 +127,7 @@ def uses_checkpointer(job: JobState) -> bool:
     """Whether the trainer is known to rely on the checkpoints that the controller tracks."""
     round = job.round
     outcomes = current(job)
-    if outcomes.is_attempted or outcomes.begun != NO_SAVE:
+    if outcomes.is_attempted or outcomes.begun != NO_SAVE or round.rescue.attempts:
         return True
     return round.resumes_from is not None or bool(round.checkpoints.shard_steps)
 
