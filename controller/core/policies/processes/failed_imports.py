@@ -177,8 +177,9 @@ def _can_leave(job: JobState, nodes: Collection[str]) -> bool:
         return reached.has_worked(job)  # an outage may have used up the restarts, and only a requeue is left
     if has_trained and not _retries(job):
         return False
-    # A requeue costs more than a hot spare, so it follows one more retry.
-    may_requeue = reached.has_worked(job) and (not has_trained or _retries(job) > 1)
+    # A requeue costs more than a hot spare, so it follows one more retry. A hot spare's round counts as that.
+    has_retried = _retries(job) > 1 or bool(suspect_nodes.open_exclusions(job, IMPORT_SYMPTOM))
+    may_requeue = reached.has_worked(job) and (not has_trained or has_retried)
     return may_requeue or _have_spares(job, nodes, job.round.size)
 
 

@@ -296,3 +296,13 @@ def test_clearing_covers_more_than_eight_nodes():
             core.wait()
         core.settle()
     assert (core.ending[0], bad(core)) == (1, [])
+
+
+def test_further_nodes_without_the_mount_get_a_requeue_after_the_spare_is_used():
+    core = CoreHarness((2,) * 6, msgspec.structs.replace(SETTINGS, active_world_size=10)).form()
+    core.report("n0/0", step=500)
+    fail_in_round(core, "n1")
+    fail_in_round(core, "n1")
+    fail_in_round(core, "n2", "n3")
+    assert core.state.code == ExitCode.REQUEUE
+    assert excluded(core) >= {"n2", "n3"}
