@@ -81,7 +81,7 @@ def check_views(job):
     report = (job.run_dir / "report.html").read_text()
     assert REASON not in report
     assert REASON in perdure(job, "status")
-    assert "--exclude='n[0-1]'" in perdure(job, "inspect")
+    assert "--exclude=n1\n" in perdure(job, "inspect"), "Slurm itself keeps jobs off the node that it drains"
     for text in (perdure(job, "inspect"), report, (job.folder / "notifications").read_text()):
         assert "GPU 1 needs a reset" in text
         assert "IB link flapping" in text
