@@ -22,8 +22,8 @@ class Stalls(NamedTuple):
 
 
 BRIDGE_STALLS = {
-    "dense": Stalls(perdure_s=0.066, peer_s=0.132),
-    "experts": Stalls(perdure_s=0.11, peer_s=0.41),
+    "dense": Stalls(perdure_s=0.071, peer_s=0.132),
+    "experts": Stalls(perdure_s=0.13, peer_s=0.41),
 }
 """The peer is NVRx. The rank with experts has 48 layers of 16 gated experts."""
 OWN_LOOP_STALLS = {
