@@ -9,6 +9,7 @@ import pytest
 
 from perdure.protocol.divergence import LossReport, LossState, Spared
 from perdure.protocol.settings import Settings
+from perdure.worker_runtime.resume_check.check import RoundCheck
 from perdure.worker_runtime.training.boundary import fallback
 from perdure.worker_runtime.training.boundary.checkpoint_record import Committed, Record
 from perdure.worker_runtime.training.boundary.fallback import NativeCheckpoints
@@ -19,6 +20,7 @@ from perdure.worker_runtime.training.boundary.training import FrameworkRound
 def _directory(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("TORCHELASTIC_RUN_ID", "one")
+    monkeypatch.setattr(RoundCheck, "current", RoundCheck())  # an earlier test may have left a loss behind
 
 
 def round_with(resume=None, **settings):
