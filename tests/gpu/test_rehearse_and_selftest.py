@@ -29,9 +29,14 @@ def test_a_rehearsal_passes_an_exact_script(rehearse_loop):
     assert not report["leaks"]
 
 
+def test_a_cuda_generator_in_a_variable_of_the_loop_is_restored_without_being_passed(rehearse_loop):
+    report = rehearse_loop("exact", steps=6, nproc=1, parallelism="ddp", passes_generator=False)
+    assert "masks" not in report["compared"]
+
+
 def test_a_rehearsal_names_a_cuda_generator_that_is_not_restored(rehearse_loop):
-    report = rehearse_loop("differs", steps=6, nproc=1, parallelism="ddp", forgets_generator=True)
-    assert "masks" in report["fix"]
+    report = rehearse_loop("differs", steps=6, nproc=1, parallelism="ddp", generator_in_list=True)
+    assert "unsaved" in report["fix"]
 
 
 @pytest.fixture

@@ -92,11 +92,14 @@ def train(steps):
     loader = DataLoader(rows, 4, sampler=parallel.sampler(rows), pin_memory=True, num_workers=OPTIONS.get("workers", 0))
     state = {"model": model, "optimizer": optimizer, "scheduler": scheduler}
     masks = torch.Generator(device).manual_seed(1)
-    if not OPTIONS.get("forgets_generator"):
+    if OPTIONS.get("passes_generator", True):
         state["masks"] = masks
+    unsaved = [torch.Generator(device).manual_seed(2)]
     for step, batch in steps(STEPS, loader=loader, **state):
         reach("step", step)
         mask = torch.rand(batch.shape, generator=masks, device=device) > 0.1
+        if OPTIONS.get("generator_in_list"):
+            mask &= torch.rand(batch.shape, generator=unsaved[0], device=device) > 0.1
         parallel.backward(batch.to(device, non_blocking=True) * mask * noise())
         optimizer.step()
         optimizer.zero_grad()
