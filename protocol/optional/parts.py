@@ -32,6 +32,7 @@ class OptionalPart(StrEnum):
     RISK_REPORT = "risk_report"
     FORK_SERVER = "fork_server"
     WARM_UP = "warm_up_stages"
+    KEPT_PLAN = "kept_plan"
 
 
 class PartFacts(NamedTuple):
@@ -97,6 +98,10 @@ PARTS = {
     OptionalPart.WARM_UP: PartFacts(
         "the warm-up of the stages",
         "a restart takes longer, because the pipeline's stages compile one after another",
+    ),
+    OptionalPart.KEPT_PLAN: PartFacts(
+        "the kept plan of checkpoints",
+        "each checkpoint stalls the training for longer, because it builds Megatron's whole state dict",
     ),
 }
 

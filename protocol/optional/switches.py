@@ -156,6 +156,7 @@ RESTART_TIMING = SWITCHES[OptionalPart.RESTART_TIMING]
 RISK_REPORT = SWITCHES[OptionalPart.RISK_REPORT]
 FORK_SERVER = SWITCHES[OptionalPart.FORK_SERVER]
 WARM_UP = SWITCHES[OptionalPart.WARM_UP]
+KEPT_PLAN = SWITCHES[OptionalPart.KEPT_PLAN]
 
 
 def reset_switches(handler: Handler, off: Collection[OptionalPart] = ()) -> None:

@@ -75,6 +75,24 @@ def add_extra_state(context):
     kind.get_extra_state = get_extra_state
 
 
+def patch_state_dict(context):
+    layer = a_layer(context)
+    original = layer.sharded_state_dict
+
+    def sharded_state_dict(*args, **kwargs):
+        entries = original(*args, **kwargs)
+        for key in entries:
+            if key.endswith("weight"):
+                entries[key].data = entries[key].data * 2
+        return entries
+
+    layer.sharded_state_dict = sharded_state_dict
+
+
+def break_plan(context):
+    KeptPlan._with_kept_entries = None
+
+
 class Changes(tiny_bridge.Callback):
     def __init__(self, changes):
         self.changes = changes

@@ -5,7 +5,7 @@ Building, naming and flattening them takes far longer than copying them, and giv
 Rules:
 1. A plan has only views of live weights, buffers and moments, so it cannot hold an old value. A model gets none if it
    converts a tensor for a checkpoint, has extra state, or adds to its state dict with code from outside the framework.
-2. Each save checks that the live tensors are still the same. All other entries are built each time.
+2. Each save checks that the live tensors and the modules' methods are the same. All else is built each time.
 3. A plan keeps memory allocated. So it is made only if no storage was replaced between two saves, as offloading does.
 4. A new plan is used only if it gives the same names, shapes and dtypes as the state that the framework has just built.
 """
@@ -20,6 +20,7 @@ import torch
 from torch import Tensor
 
 from .....checkpoint_io.state.sharded import KeptEntries, ShardedState
+from .....protocol.optional.switches import KEPT_PLAN
 from .....protocol.patching.patches import Patches
 from .version_checks import chunk_names
 
@@ -57,6 +58,7 @@ class _LiveTensors:
 
     def __init__(self, model: list[Any], optimizers: list[Any]) -> None:
         self.modules: list[Any] = [module for chunk in model for module in chunk.modules()]
+        self._classes = set(map(type, self.modules))
         self._optimizers = optimizers
         self._places = self._present_places()
         self._storages = [weakref.ref(tensor.untyped_storage()) for tensor in self.tensors()]
@@ -82,6 +84,8 @@ class _LiveTensors:
             [each.shape for each in tensors],
             [child for each in self.modules for child in each._modules.values()],
             sum(len(each._state_dict_hooks) + len(each._state_dict_pre_hooks) for each in self.modules),
+            [getattr(kind, name, None) for kind in self._classes for name in _STATE_METHODS],
+            [vars(each)[name] for each in self.modules for name in _STATE_METHODS if name in vars(each)],
         )
 
     def are_unchanged(self) -> bool:
@@ -108,16 +112,29 @@ class KeptPlan:
 
     def state(self, build: Callable[[], State]) -> State:
         """Return what `build` returns, in a form that can only be saved."""
-        if not self._is_possible:
-            return build()
-        if self._live is None or not self._live.are_unchanged():
-            self._kept = []
-            state = build()
-            self._live = _LiveTensors(self._model, self._optimizers)
-            return state
-        if self._kept:
-            return self._with_kept_entries(build)
+        if (planned := self._planned_state(build)) is not None:
+            return planned
+        self._kept = []
         state = build()
+        self._learn_from(state, build)
+        return state
+
+    @KEPT_PLAN.local()
+    def _planned_state(self, build: Callable[[], State]) -> State | None:
+        if self._live is not None and not self._live.are_unchanged():
+            self._live = None
+        if self._live is None or not self._kept:
+            return None
+        return self._with_kept_entries(build)
+
+    @KEPT_PLAN.local()
+    def _learn_from(self, state: State, build: Callable[[], State]) -> None:
+        """Note the live tensors, or make a plan if they are still those of the previous save."""
+        if not self._is_possible:
+            return
+        if self._live is None:
+            self._live = _LiveTensors(self._model, self._optimizers)
+            return
         try:
             self._is_possible = self._keep(state, build, self._live)
         except Exception:  # such as an optimizer that needs the model's entries
@@ -125,7 +142,6 @@ class KeptPlan:
         if not self._is_possible:
             self._kept = []
             self._live = None
-        return state
 
     def _with_kept_entries(self, build: Callable[[], State]) -> State:
         with Patches() as patches:
