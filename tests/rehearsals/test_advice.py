@@ -78,8 +78,8 @@ CASES = {
     "variables": Case(
         MODULE,
         {Advice.PASS_BY_NAME},
-        not_passed("noise", "X"),
-        quoted=["Add `noise=noise, X=X` to the arguments of perdure.steps."],
+        not_passed("average", "noise", "X", "baseline"),  # the loop restores the other three by itself
+        quoted=["Not restored: X. Add `X=X` to the arguments of perdure.steps."],
     ),
     "end of the loop": Case(MODULE, {Advice.PASS_BY_NAME}, not_passed("stale"), quoted=["`stale=stale`"]),
     "variable of the first step": Case(

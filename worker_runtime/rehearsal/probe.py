@@ -130,6 +130,8 @@ class RankProbe:
         now = self._now
         if differing:
             append_record(self._plan, RestoreRecord(time.monotonic(), now.round.rank, sorted(differing)))
+        if now.loop is not None:
+            now.loop.note_state(state)
         if now.loop is not None or self._frameworks.is_training:
             return
         if now.given is None:
@@ -236,6 +238,7 @@ class RankProbe:
                 record.has_loader = "loader" in now.given
                 record.call = now.loop.name
                 record.variables = now.loop.variables
+                record.entries |= now.loop.saved_variables()
         append_record(self._plan, record)
 
     def _record_step(self, step: int) -> None:
@@ -251,9 +254,10 @@ class RankProbe:
             visits = []
             self._leaks.watch(now.round.index, reader.models)
             if self._is_reference:
-                self._record_way()
                 append_record(self._plan, LoopRecord(reported, now.round.rank, _lines_of_loops(frames)))
-        if not self._is_reference:
+        if self._is_reference:
+            self._record_way()  # at each step, because the loop saves a variable only once it has changed
+        else:
             visits = []
         now.step = step
         now.steps += 1

@@ -119,7 +119,7 @@ class WayRecord(RankRecord):
 
     call: The script's call of perdure's loop, such as `perdure.steps`.
     variables: The variables that have a value at that call.
-    entries: The names in the state that the script has passed.
+    entries: The names in the state that the script has passed, and those that perdure's loop has added.
     has_loader, has_generators: Whether that state includes a loader, and the global random number generators.
     """
 

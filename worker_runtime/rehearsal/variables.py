@@ -16,6 +16,7 @@ from .source import loop_variables
 from .tracing import OURS, running_frames
 
 PASSED_VARIABLES = "perdure.worker_runtime.training.state.variables:LoopVariables"
+OWN_VARIABLES = "perdure.worker_runtime.training.own_variables.entry:OWN"
 
 
 _Variables = Iterator[tuple[str, Any]]
@@ -38,6 +39,15 @@ class LoopCall:
         self.variables = {*caller.f_globals, *caller.f_locals}
         # An instance of its own, because reading the loop's could change what a checkpoint contains.
         self._passed = resolve_name(PASSED_VARIABLES)(state)
+        self._own: Any = None
+
+    def note_state(self, state: Mapping[str, Any]) -> None:
+        """state: what the loop restores, with the entries that it has added."""
+        self._own = state.get(resolve_name(OWN_VARIABLES), self._own)
+
+    def saved_variables(self) -> set[str]:
+        """Return the variables that the loop saves although the script has not passed them."""
+        return set() if self._own is None else self._own.saved_labels
 
     def passed_values(self) -> dict[str, Any]:
         """Return the present values of the variables that the script has passed, as in `best=best`."""

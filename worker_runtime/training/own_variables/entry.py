@@ -84,6 +84,11 @@ class OwnVariables(LateState):
         """The variables of the set-up that no resume restores."""
         return {path[0] for path in self.numbers.first if len(path) == 1 and self.numbers.is_of_one_job(path)}
 
+    @property
+    def saved_labels(self) -> set[str]:
+        paths = [*self._generators.present, *self._objects.entries]
+        return {*self.numbers.changed_labels(), *map(label_of, paths)}
+
     def is_saved_whole(self, value: object) -> bool:
         return self._objects.is_saved_whole(value)
 
