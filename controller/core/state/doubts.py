@@ -65,7 +65,7 @@ class Reason(Enum):
 
     # ---- A round on the node will probably fail, or store nothing. ----
     SUSPECT_GPU = Effect.LAST_SPARE, Until.TAKEN_BACK, Avoid.NO, "has a failing GPU that a slot may use"
-    NO_PORT = Effect.LAST_SPARE, Until.TAKEN_BACK, Avoid.NO, "has no active network port, unlike most nodes"
+    NO_PORT = Effect.LAST_SPARE, Until.TAKEN_BACK, Avoid.NO, "has no active network port"
     # No round succeeds behind a bad path, whereas the nodes below still train for a while.
     BAD_PATH = Effect.GIVES_WAY, Until.TRAINED_THERE, Avoid.YES, "is involved in failures of the infrastructure"
     FAILING_GPU = Effect.GIVES_WAY, Until.TAKEN_BACK, Avoid.ALWAYS, "has a failing GPU"

@@ -57,6 +57,7 @@ def failed_nodes(job: JobState) -> list[str]:
 
 def review(job: JobState, node: str) -> None:
     """Let a node whose port has been blamed give way for as long as a port is down. Call this after each report."""
+    _review_last_port(job, node)
     if not job.nodes.has(node, Reason.PORT_FAILED_BEFORE):
         return
     slots = job.roster.slots_on(node)
@@ -64,6 +65,19 @@ def review(job: JobState, node: str) -> None:
     if down := [record for record in slots if job.nodes.has(record, Reason.PORT_DOWN)]:
         # The node leaves as a whole. If the hot spares are too few for that, the slots nearest to its port do.
         job.doubt(Reason.DEAD_PORT, [node, *down], _port_down_on(job, down).text)
+
+
+def _review_last_port(job: JobState, node: str) -> None:
+    """Doubt a node for as long as it has no active port. NCCL does without a port only if it has another."""
+    ports = job.ports.at_start.get(node)
+    doubts = job.nodes.of(Reason.PORT_DOWN)
+    down = dict.fromkeys(doubts[record].text for record in job.roster.slots_on(node) if record in doubts)
+    if ports and len(down) >= len(ports):
+        job.doubt(Reason.NO_PORT, [node], _joined(down))
+    elif not ports and job.nodes.has(node, Reason.DEGRADED_PORTS):
+        job.doubt(Reason.NO_PORT, [node], "when it joined the job, unlike most nodes")
+    else:
+        job.nodes.clear(Reason.NO_PORT, [node])
 
 
 def conclude(job: JobState) -> None:
@@ -89,13 +103,8 @@ def conclude(job: JobState) -> None:
 
 
 def _without_any_port(job: JobState, down: Mapping[str, _Failure]) -> list[str]:
-    """Return the few nodes that have no port left in an outage. NCCL does without a port only if it has another."""
-    doubts = job.nodes.of(Reason.PORT_DOWN)
-    nodes: list[str] = []
-    for node, failure in down.items():
-        down_count = len({doubts[record].text for record in failure.slots})
-        if node in job.ports.at_start and down_count >= len(job.ports.at_start[node]):
-            nodes.append(node)
+    """Return the few nodes that have no port left in an outage."""
+    nodes = [node for node in down if job.nodes.has(node, Reason.NO_PORT)]
     return nodes if len(nodes) <= MOST_NODES < len(down) - len(nodes) else []
 
 
@@ -188,11 +197,11 @@ def compare_nodes(job: JobState) -> None:
     degraded = sorted((node for node in counts if counts[node] < usual_count), key=lambda node: counts[node])
     new = {node: state.at_start[node] for node in degraded if not job.nodes.has(node, Reason.DEGRADED_PORTS)}
     job.nodes.clear(Reason.DEGRADED_PORTS)
-    job.nodes.clear(Reason.NO_PORT)
-    job.doubt(Reason.NO_PORT, [node for node in degraded if not state.at_start[node]], "when it joined the job")
     for node in degraded:
         text = _describe_ports(state.at_start[node])
         job.doubt(Reason.DEGRADED_PORTS, [node], text, weight=usual_count - counts[node])
+    for node in counts:
+        _review_last_port(job, node)
     if new:
         _warn_of_degraded(job, new, f"{counted(usual_count, 'active port')} of {usual_rate:g} Gb/s")
 

@@ -5,6 +5,7 @@ Rules:
    is stopping does not wait.
 2. A slot with a broken GPU, or on a node whose `node_health_command` has failed, stays empty for the rest of the job.
    Its rank first leaves the round in the usual way, because it may have a checkpoint to write.
+   A GPU that only needs service keeps its rank if that would go to a worse hot spare, until it has an error of CUDA.
 3. A doubt excludes nothing. Until the next check, the next round prefers other slots if there are enough.
    A broken GPU that a slot is only guessed to use is a doubt too, until the slot's rank fails with an error of CUDA:
    a process cannot report a GPU on which it gets no context.
@@ -16,7 +17,7 @@ from msgspec.structs import replace
 
 from .....protocol.faults import DEVICE_FAULT, LINK_FLAP, DeviceError, Fault, FaultKind
 from .....protocol.log_events.faults import NodeHealthEvent, SlotEmptyEvent
-from .....protocol.reports.node_health import HealthFinding, NodeHealth, Problem
+from .....protocol.reports.node_health import Damage, HealthFinding, NodeHealth, Problem
 from ...state import wording
 from ...state.doubts import Reason
 from ...state.file_systems import Stall
@@ -64,6 +65,8 @@ def on_report(job: JobState, report: NodeHealth) -> None:
             if finding.problem is Problem.MINOR:
                 continue
             concerned = [record for record in slots if finding.index in (None, record.index)]
+            if _is_better_than_spares(job, concerned, finding):
+                continue
             if finding.problem in _EXCLUDING:
                 exclude(job, concerned, finding)
             elif finding.problem in _DOUBTS:
@@ -73,6 +76,17 @@ def on_report(job: JobState, report: NodeHealth) -> None:
                 continue  # the flap already names the link
             if job.phase is JobPhase.ABORTING and health.round == job.round.index:
                 _explain_fault(job, concerned, finding)
+
+
+def _is_better_than_spares(job: JobState, records: list[SlotRecord], finding: HealthFinding) -> bool:
+    """Whether the slots' GPU can go on working, and their ranks would otherwise go where a round probably fails."""
+    if finding.problem is not Problem.BROKEN_GPU or finding.damage is not Damage.NONE:
+        return False
+    if not any(record in job.round.rank_of and record.defect is None for record in records):
+        return False
+    slots = [other for record in records for other in job.excluded_with(record)]
+    has_spare = spares.can_replace(job, slots, Reason.BROKEN_GPU, coming=True)
+    return has_spare and not spares.can_replace(job, slots, Reason.FAILING_GPU, coming=True)
 
 
 def _without_exclusions_by_command(report: NodeHealth) -> NodeHealth:
@@ -135,13 +149,14 @@ def _explain_fault(job: JobState, records: list[SlotRecord], finding: HealthFind
 
 
 def confirm_suspects(job: JobState) -> None:
-    """Exclude the slots with a suspect GPU whose ranks have failed on their GPU. Call this when a round is closed."""
+    """Exclude the slots whose ranks have failed on a GPU with a finding. Call this when a round is closed."""
     for failure in list(job.round.faults.reports.values()):
         record = job.round.assignments[failure.rank]
         if record.agent.health is None or failure.fault.device_error not in _GPU_ERRORS:
             continue
         for finding in record.agent.health.findings:
-            if finding.problem is Problem.SUSPECT_GPU and finding.index == record.index:
+            is_spared = finding.problem is Problem.BROKEN_GPU and record.defect is None
+            if (finding.problem is Problem.SUSPECT_GPU or is_spared) and finding.index == record.index:
                 broken = replace(finding, problem=Problem.BROKEN_GPU)
                 exclude(job, [record], broken)
                 _explain_fault(job, [record], broken)

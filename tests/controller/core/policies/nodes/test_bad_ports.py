@@ -7,7 +7,7 @@ from perdure.controller.core.policies.nodes.bad_ports import failed_nodes
 from perdure.controller.core.state.phase import JobPhase
 from perdure.controller.journal.snapshot import take_snapshot
 from perdure.protocol.names import NO_ROUND
-from perdure.protocol.reports.node_health import ActivePort, HealthFinding, HealthUpdate, NodeHealth, Problem
+from perdure.protocol.reports.node_health import ActivePort, Damage, HealthFinding, HealthUpdate, NodeHealth, Problem
 from perdure.protocol.settings import Settings
 
 from ...harness import CoreHarness
@@ -272,3 +272,36 @@ def test_many_degraded_nodes_share_one_short_warning():
 def test_a_report_of_an_earlier_release_has_no_ports():
     stored = b'{"type":"node_health","agent":"n0","round":-1,"findings":[["minor","a link is down",0,0]],"domain":""}'
     assert msgspec.json.decode(stored, type=NodeHealth).ports is None
+
+
+RESET = HealthFinding(Problem.BROKEN_GPU, "GPU 0 needs a reset", 0)
+
+
+@pytest.mark.parametrize(
+    ("rates", "damage", "expected"),
+    [([400], Damage.NONE, "n0 n1 n2"), ([400], Damage.FATAL, "n0 n3 n2"), ([400, 400], Damage.NONE, "n0 n3 n2")],
+)
+def test_a_gpu_that_still_works_keeps_its_rank_if_the_spare_has_no_port_left(rates, damage, expected):
+    core = start(ports=[rates] * 4)
+    core.do(HealthUpdate("n3", core.index, (DOWN,)))
+    fail(core, n1=[msgspec.structs.replace(RESET, damage=damage)], n3=[DOWN])
+    assert nodes(core) == expected
+    assert "host1" in core.state.nodes_to_avoid()
+
+
+def test_such_a_gpu_is_excluded_once_its_rank_has_an_error_of_cuda():
+    core = start()
+    core.do(HealthUpdate("n3", core.index, (DOWN,)))
+    core.fault("n1/0", message="CUDA error: launch failure")
+    for agent, findings in {"n0": (), "n1": (RESET,), "n2": (), "n3": (DOWN,)}.items():
+        core.checked(agent, *findings)
+    core.settle()
+    assert nodes(core) == "n0 n3 n2"
+
+
+def test_a_spare_whose_port_is_back_takes_the_rank_of_such_a_gpu():
+    core = start()
+    core.do(HealthUpdate("n3", core.index, (DOWN,)))
+    core.do(HealthUpdate("n3", core.index, ()))
+    fail(core, n1=[RESET])
+    assert nodes(core) == "n0 n3 n2"
