@@ -6,6 +6,7 @@ and ByteRobust then test the nodes in pairs, which takes two trials whatever the
    node is suspect. It runs earlier only if the job would otherwise end. It uses no restart.
 2. The first trial pairs each node with both of its neighbours in the order of the ranks, followed by the hot spares.
    Disjoint pairs would need half the processes, but miss half of the paths that are bad only between two neighbours.
+   A requeue shifts the nodes, so former neighbours may be apart. Retry N therefore adds the pairs at distance N + 1.
 3. A node that has passed with any partner is *good*. The second trial pairs every other node of a failed pair with a
    good one. A failed pair of two good nodes is repeated instead, because only the path between them can be bad.
 4. Only a network error or a timeout fails a pair. A link has no result if either process has any other problem, such as
@@ -18,7 +19,7 @@ and ByteRobust then test the nodes in pairs, which takes two trials whatever the
 """
 
 from collections.abc import Iterable, Mapping
-from itertools import chain, cycle, pairwise
+from itertools import chain, cycle
 
 from .....protocol.host.text import counted, lasting
 from .....protocol.log_events.blame import PairTestEvent
@@ -213,14 +214,25 @@ def _begin_test(job: JobState) -> None:
     if len(nodes) < LEAST_NODES:
         _finish(job, PairPhase.UNUSED)
         return
-    pairs = list(pairwise([*nodes, nodes[0]]))
-    with_ranks = [node for node in nodes if node in job.round.ranks_on]
-    if LEAST_NODES <= len(with_ranks) < len(nodes):
-        pairs.append((with_ranks[-1], with_ranks[0]))  # these are neighbours in NCCL's ring
     lasted = lasting(job.age_s - job.budget.infrastructure.began_s)
     text = f"failures have pointed to the network for {lasted}, and no node is suspect"
     job.log(PairTestEvent(f"{text}: testing {counted(len(nodes), 'node')} in pairs", level="warning"))
-    _begin_trial(job, 1, pairs)
+    _begin_trial(job, 1, _first_pairs(job, nodes))
+
+
+def _first_pairs(job: JobState, nodes: list[str]) -> list[_Pair]:
+    with_ranks = [node for node in nodes if node in job.round.ranks_on]
+    # NCCL's ring has no hot spares, so it joins the last node with ranks to the first.
+    rings = (_ring(nodes, 1), _ring(with_ranks, 1), _ring(with_ranks, job.past.retries + 1))
+    distinct: dict[frozenset[str], _Pair] = {}
+    for one, other in chain.from_iterable(rings):
+        if one != other:
+            distinct.setdefault(frozenset((one, other)), (one, other))
+    return list(distinct.values())
+
+
+def _ring(nodes: list[str], distance: int) -> list[_Pair]:
+    return [(node, nodes[(index + distance) % len(nodes)]) for index, node in enumerate(nodes)]
 
 
 def _conclude_first_trial(job: JobState) -> None:

@@ -18,7 +18,7 @@ from perdure.protocol.settings import Settings
 from .....mentions import Mentions
 from ...harness import CoreHarness
 from ..failing_nodes import excluded
-from ..retries.test_infrastructure import NETWORK, STALE, Cluster, bad_path, outage, wait_in_one_collective
+from ..retries.test_infrastructure import NETWORK, STALE, STEP, Cluster, bad_path, outage, wait_in_one_collective
 
 TIMEOUT = "no result within 20 s"
 FULL_GPU = "CUDA error: out of memory"
@@ -158,6 +158,15 @@ def test_the_suspect_is_avoided_although_an_earlier_requeue_has_avoided_its_heal
     core = Fabric("n3", spares=0, past=past, step=-1)
     core.fail_while(lambda: {"n1": NETWORK})
     assert (core.ending[0], excluded(core)) == (ExitCode.REQUEUE, {"n3"})
+
+
+@pytest.mark.parametrize(("retries", "other"), [(1, "n0"), (1, "n4"), (2, "n5"), (2, "n7")])
+def test_a_retry_finds_a_bad_path_between_nodes_that_are_no_neighbours(retries, other):
+    core = Fabric(nodes=8, past=AttemptCarryover(retries=retries, step=STEP))
+    core.is_bad = lambda *ends: set(ends) == {"n2", other}
+    core.hang_until_the_test()
+    core.settle()
+    assert sorted(core.suspects) == sorted(["host2", other.replace("n", "host")])
 
 
 def test_a_spare_that_fails_the_test_stands_in_for_no_suspect():
