@@ -13,6 +13,7 @@ from ...state.doubts import Doubt, Reason, Until
 from ...state.job_state import JobState
 from ...state.nodes import Place, node_of
 from ...state.phase import JobPhase
+from ...state.progress import Progress
 
 _REASON_OF_CAUSE = {FaultKind.NODE_LOST: Reason.LOST, FaultKind.HEALTH_CHECK: Reason.FAILED_CHECK}
 
@@ -36,7 +37,7 @@ def review(job: JobState) -> bool:
     circumstances = job.completed, job.budget.reached, job.round.index, job.phase, job.roster.version
     if nodes.reviewed == (*circumstances, nodes.version):
         return False
-    job.retries.exclusions = [each for each in job.retries.exclusions if not job.has_advanced(each.since)]
+    job.retries.exclusions = [each for each in job.retries.exclusions if not _is_confirmed(job, each.since)]
     for reason in nodes.reasons():
         if reason.until is Until.TAKEN_BACK:
             continue
@@ -51,7 +52,15 @@ def review(job: JobState) -> bool:
     return False
 
 
+def _is_confirmed(job: JobState, since: Progress) -> bool:
+    """Whether the training has advanced since an exclusion. Steps that an earlier attempt has had prove nothing."""
+    function, step = job.retries.earlier_progress
+    return job.has_advanced(max(since, Progress(function, step, since.round)))
+
+
 def _is_over(job: JobState, place: Place, doubt: Doubt) -> bool:
+    if doubt.reason.until is Until.CONFIRMED:
+        return _is_confirmed(job, doubt.since)
     if not job.has_advanced(doubt.since):
         return False
     if doubt.reason.until is Until.TRAINED_THERE:

@@ -194,3 +194,12 @@ def test_a_victim_gets_one_traceback_if_it_remains_the_root_cause(has_culprit):
         raise_in(core, 0, RuntimeError("Connection reset by peer"))
         fail(core, [3] if has_culprit else [])
     assert core.logged("traceback").count("RuntimeError: Connection reset by peer") == (0 if has_culprit else 1)
+
+
+@pytest.mark.parametrize(("step", "avoided"), [(20, []), (21, ["host1"])])
+def test_a_trial_is_confirmed_only_beyond_the_steps_of_earlier_attempts(step, avoided):
+    core = started(past=AttemptCarryover(step=20))
+    fail_on(core, "n1", error="RuntimeError", message="RuntimeError: the cache has a wrong checksum")
+    core.report("n0/0", step=step)
+    core.stop_at_once(ExitCode.REQUEUE, "the time limit is near")
+    assert list(core.state.nodes_to_avoid()) == avoided
