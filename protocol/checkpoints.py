@@ -16,6 +16,7 @@ import msgspec
 
 from .host.files import FULL
 from .host.text import spans
+from .names import AgentName
 from .training import TrainingRecord
 
 
@@ -583,9 +584,14 @@ class WriteTestResult(msgspec.Struct, frozen=True, tag="write_test_result"):
 
 
 class CheckpointSighting(msgspec.Struct, frozen=True, tag="checkpoint_sighting"):
-    """Whether an agent sees a checkpoint in one of `DaemonOrders.awaited_directories`."""
+    """Whether an agent sees a checkpoint in one of `DaemonOrders.awaited_directories`.
 
+    error: Why a directory cannot be listed, unless it is only missing.
+    """
+
+    agent: AgentName
     is_found: bool
+    error: str = ""
 
 
 class DaemonOrders(msgspec.Struct, frozen=True, omit_defaults=True):

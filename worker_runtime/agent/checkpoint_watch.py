@@ -13,6 +13,7 @@ from ...checkpoint_io.format.names import untracked_save
 from ...checkpoint_io.storage.location import location_of, storage
 from ...protocol.blocking import run_abandonable
 from ...protocol.checkpoints import CheckpointSighting
+from ...protocol.names import AgentName
 
 PAUSE_S = 2.0
 
@@ -20,7 +21,8 @@ PAUSE_S = 2.0
 class CheckpointWatch:
     """Reports whether the awaited directories have a checkpoint, for as long as the controller asks."""
 
-    def __init__(self, deliver: Callable[[CheckpointSighting], None]) -> None:
+    def __init__(self, agent: AgentName, deliver: Callable[[CheckpointSighting], None]) -> None:
+        self._agent = agent
         self._deliver = deliver
         self._directories: tuple[str, ...] = ()
         self._watch = trio.CancelScope()
@@ -37,14 +39,26 @@ class CheckpointWatch:
     async def _run(self, directories: tuple[str, ...], scope: trio.CancelScope) -> None:
         with scope:
             while True:
-                is_found = await run_abandonable(any, map(_shows_checkpoint, directories))
-                self._deliver(CheckpointSighting(is_found))
+                sighting = await run_abandonable(look_for_checkpoints, self._agent, directories)
+                self._deliver(sighting)
                 await trio.sleep(PAUSE_S)
 
 
+def look_for_checkpoints(agent: AgentName, directories: tuple[str, ...]) -> CheckpointSighting:
+    """List the directories until one has a checkpoint. Blocks, and creates nothing."""
+    first_error = ""
+    for directory in directories:
+        try:
+            if _shows_checkpoint(directory):
+                return CheckpointSighting(agent, is_found=True)
+        except OSError as error:
+            first_error = first_error or str(error)
+    return CheckpointSighting(agent, is_found=False, error=first_error)
+
+
 def _shows_checkpoint(directory: str) -> bool:
-    """Whether `directory` has a committed checkpoint of either writer, usable or not. Blocks, and creates nothing."""
-    with suppress(OSError, ValueError):
+    """Whether `directory` has a committed checkpoint of either writer, usable or not. Raises OSError."""
+    with suppress(FileNotFoundError, NotADirectoryError, ValueError):
         location = location_of(directory)
         return has_checkpoints(location) or any(map(untracked_save, storage(location).names()))
     return False

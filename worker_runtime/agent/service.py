@@ -166,7 +166,7 @@ class Agent:
             self._link.deliver,
             lambda level, text: self._context.log(LogLine.of(DaemonEvent(text, level=level))),
         )
-        self._checkpoint_watch = CheckpointWatch(self._link.deliver)
+        self._checkpoint_watch = CheckpointWatch(options.agent, self._link.deliver)
         self._write_tester = WriteTester(self._context.options.node, self._link.deliver)
         self._pair_tester = PairTester(options.agent, self._link.deliver, self._ranks.common_environment)
         self._awaits_copy = trio.Event()

@@ -7,6 +7,7 @@ Rules:
    leave the directory alone, because one that they had created would be in the way of the real one.
 3. As in an outage, the job waits for `forming_timeout`, and then asks for another requeue, whose nodes may have the
    mount. The launch after its final end is no requeue, and may start over.
+4. If the directory cannot be listed, the log names that error. Its checkpoints may all be there.
 """
 
 from ....protocol.checkpoints import CheckpointSighting
@@ -40,15 +41,20 @@ def awaited_directories(job: JobState) -> tuple[str, ...]:
 
 def on_sighting(job: JobState, sighting: CheckpointSighting) -> None:
     committed = awaited(job)
-    if committed is None:
+    agent = job.roster.agents.get(sighting.agent)
+    if committed is None or agent is None:
         return
     if sighting.is_found:
         job.training.has_seen_checkpoint = True
+        for each in job.roster.agents.values():
+            each.storage_outage = ""  # the checkpoint daemons report their own
         job.touch_all()
-    elif not job.training.has_logged_missing:
+        return
+    agent.storage_outage = sighting.error and f"save on node {agent.node}: {sighting.error}"
+    if not job.training.has_logged_missing:
         job.training.has_logged_missing = True
         plan = f"waiting for the storage, for up to {job.settings.forming_timeout:g} s (forming_timeout)"
-        job.log(TrainingEvent(f"{_describe(committed)}; {plan}", level="warning"))
+        job.log(TrainingEvent(f"{_describe(job, committed)}; {plan}", level="warning"))
 
 
 def note_formed(job: JobState) -> None:
@@ -65,9 +71,19 @@ def _binds(job: JobState, committed: CommittedStep) -> bool:
 
 def end_job(job: JobState, committed: CommittedStep) -> bool:
     fix = "check its mount or restore it; to start over, use another --run-dir"
-    reason = f"{_describe(committed)}, so nothing was trained: {fix}"
+    if _outage(job) is not None:
+        fix = "check the storage, and run the same command again"
+    reason = f"{_describe(job, committed)}, so nothing was trained: {fix}"
     return job.end(ExitCode.CHECKPOINTS_SPENT, reason, retry=True, timeout=ExpiredTimeout("forming_timeout"))
 
 
-def _describe(committed: CommittedStep) -> str:
-    return f"an earlier attempt has committed step {committed.step} to {committed.home}, where no checkpoint is found"
+def _outage(job: JobState) -> str | None:
+    """Return the error of an agent that cannot list the directory."""
+    return min((agent.storage_outage for agent in job.roster.agents.values() if agent.storage_outage), default=None)
+
+
+def _describe(job: JobState, committed: CommittedStep) -> str:
+    problem = "where no checkpoint is found"
+    if outage := _outage(job):
+        problem = f"which cannot be read ({outage})"
+    return f"an earlier attempt has committed step {committed.step} to {committed.home}, {problem}"

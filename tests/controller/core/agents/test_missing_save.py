@@ -3,12 +3,14 @@
 import pytest
 from msgspec.structs import replace
 
+from perdure.checkpoint_io.format.names import TRACKER
 from perdure.controller.core.state.events import Attached
 from perdure.controller.core.state.phase import JobPhase
 from perdure.protocol.checkpoints import CheckpointSighting
 from perdure.protocol.control.script_requests import FrameworkCheckpoint
 from perdure.protocol.exit_codes import ExitCode
 from perdure.protocol.reports.kept_code import Launch
+from perdure.worker_runtime.agent.checkpoint_watch import look_for_checkpoints
 
 from ....mentions import Mentions
 from ..harness import RANK, CoreHarness
@@ -45,8 +47,8 @@ def test_it_waits_and_then_ends_with_the_step_and_the_directory(settings):
     past = past_after_commit(settings).of_stops
     for code in (ExitCode.REQUEUE, ExitCode.CHECKPOINTS_SPENT):
         core = start(settings, past)
-        core.do(CheckpointSighting(is_found=False))
-        core.do(CheckpointSighting(is_found=False))
+        core.do(CheckpointSighting("n0", is_found=False))
+        core.do(CheckpointSighting("n0", is_found=False))
         assert core.logged("training") == [Mentions("step 6", "/save", "waiting")]
         while core.phase is JobPhase.FORMING:
             core.wait()
@@ -56,10 +58,34 @@ def test_it_waits_and_then_ends_with_the_step_and_the_directory(settings):
         past = core.state.past
 
 
+@either_writer
+@pytest.mark.parametrize("has_passed", [False, True])
+def test_the_last_line_names_an_error_of_the_storage_only_while_it_lasts(settings, has_passed):
+    core = start(settings, past_after_commit(settings))
+    core.do(CheckpointSighting("n0", is_found=False, error="Input/output error"))
+    assert core.logged("training") == [Mentions("Input/output error", "waiting")]
+    if has_passed:
+        core.do(CheckpointSighting("n0", is_found=False))
+    while core.phase is JobPhase.FORMING:
+        core.wait()
+    _, reason = core.ending
+    assert ("Input/output error" in reason, "start over" in reason) == (not has_passed, has_passed)
+
+
+def test_an_agent_reports_the_error_of_a_directory_unless_that_is_only_missing(tmp_path):
+    loop = tmp_path / "loop"
+    loop.symlink_to(loop)
+    missing = str(tmp_path / "missing")
+    assert look_for_checkpoints("n0", (missing,)) == CheckpointSighting("n0", is_found=False)
+    assert look_for_checkpoints("n0", (missing, str(loop))).error == Mentions("symbolic links")
+    (tmp_path / TRACKER).write_text("6")
+    assert look_for_checkpoints("n0", (str(loop), str(tmp_path))) == CheckpointSighting("n0", is_found=True)
+
+
 def test_it_trains_once_a_checkpoint_is_seen():
     core = start(MEGATRON, past_after_commit(MEGATRON))
     assert awaited(core) == ("/save", "/save/whole")
-    core.do(CheckpointSighting(is_found=True))
+    core.do(CheckpointSighting("n0", is_found=True))
     assert (core.phase, awaited(core)) == (JobPhase.RUNNING, ())
     assert core.state.past.committed.step == 6
 

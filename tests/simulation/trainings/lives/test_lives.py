@@ -31,6 +31,8 @@ from .rules import Rule
 pytestmark = pytest.mark.slow
 
 SEEDS = range(6)
+FOUND_SEEDS = {2229: Exemption.SPENT_REQUEUE, 2282: None, 2487: None, 4219: None}
+"""Lives that have broken a rule, each with the reason if it needs a human. A new kind of incident changes them all."""
 SEARCHED_SEEDS = 10
 READ_ONLY = "a node cannot write checkpoints"
 HARMLESS = ("the clock jumps", "the quota is full")
@@ -86,6 +88,13 @@ COINCIDENCES = {
     "a node that cannot write has only a spare with a bad path": [(10, NAMED_PATH, 3), (30, READ_ONLY, 5)],
     "a flapping port has only a spare with a bad path": [(10, NAMED_PATH, 3), (30, "flapping port", 5)],
     "the save of a preventive move fails": [(10, "the quota is full", 0), (11, "a GPU asks for a reset", 3)],
+    "a GPU asks for a reset at another fault, and the spare has no port": [
+        (10, "all ports of a node are dead", 3), (30, "a GPU asks for a reset", 5), (30.1, "a rank is killed once", 9),
+    ],
+    "a GPU asks for a reset while a switch reboots, and the spare has no port": [
+        (10, "all ports of a node are dead", 3), (30, "outage of the fabric, the ports go down", 0),
+        (30.1, "a GPU asks for a reset", 5),
+    ],
     "the controller is lost during a preventive move": [
         (10, "a GPU asks for a reset", 3), (10.9, "the controller's node is lost", 0),
     ],
@@ -114,6 +123,17 @@ def scripted_life(script: list[tuple[float, str, int]], seed: int = 0) -> Life:
 def test_a_life_of_a_month(seed: int) -> None:
     life = Life.of_seed(seed).run()
     assert life.attempt.end.code == ExitCode.COMPLETED or life.bug.cost_s > 0
+
+
+@pytest.mark.parametrize("seed", FOUND_SEEDS)
+def test_a_life_that_has_found_a_fault(seed: int) -> None:
+    assert Life.of_seed(seed).run().oracle.exemption is FOUND_SEEDS[seed]
+
+
+def test_the_last_line_names_an_outage_of_the_storage() -> None:
+    reason = Life.of_seed(1343).run().attempt.end.reason
+    assert "Input/output error" in reason
+    assert "start over" not in reason
 
 
 @pytest.mark.parametrize("name", COINCIDENCES)
