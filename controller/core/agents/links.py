@@ -94,10 +94,6 @@ def _end_wait_if_all_reconnected(job: JobState) -> None:
     if job.awaits_reconnection and not job.roster.away and job.silence.wait is None:
         job.silence.former_node = None
         job.resume_timers()
-        if job.stop.request is not None and Timer.GRACE in job.timers and job.now > job.stop.until:
-            # Nothing could be saved during the wait, and the scheduler has evidently not ended the job.
-            job.stop.began = job.now
-            job.stop.until = job.now + job.settings.lead_s
         # If no fault occurred while the controller was away, later recoveries can be timed.
         if not job.round.faults.reports and job.round.times.entered is not None:
             job.round.times.untimed = False
@@ -230,7 +226,7 @@ def _give_up(job: JobState, agent: AgentRecord, why: str, timeout: ExpiredTimeou
             losses.retract(job, other)
     stop_at = job.timers.get(Timer.GRACE)
     await_agents(job)
-    if stop_at is not None:  # the scheduler's clock runs on, so agents that return early must not wait this long
+    if stop_at is not None:  # agents that return get the time that was left, as far as `stop_deadline.py` allows
         job.arm(Timer.GRACE, stop_at - job.now)
     text = f"no agent is reachable (last: {agent.name}: {why}). Either all are dead or this controller is cut off"
     job.log(IsolatedEvent(f"{text}: waiting {job.settings.heartbeat_timeout:g} s for them", level="error"))

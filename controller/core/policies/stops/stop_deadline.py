@@ -7,6 +7,7 @@ Rules:
    requeue may use the time up to a known end in any case, because `preempt_time` is then an estimate of that end.
 4. After a scheduler's warning without a known end, `preempt_time` is a total, because a killed job is not requeued.
 5. Older periodic checkpoints are cancelled if the last one can meet the deadline only without them.
+6. A wait for unreachable agents pauses the deadline, within the limits of rules 2 to 4.
 """
 
 from math import inf
@@ -84,6 +85,16 @@ def begin(job: JobState, lead_s: float) -> float:
     stop.until = job.now + limit_s
     stop.is_extended = limit_s > lead_s
     return limit_s
+
+
+def limit_pause(job: JobState) -> None:
+    """Apply rule 6 to a stop whose timer may have been postponed, like all timers during a wait for agents."""
+    timer = timer_of(job)
+    if timer not in job.timers:
+        return
+    job.timers[timer] = min(job.timers[timer], _latest(job))
+    if timer is Timer.GRACE and not job.awaits_reconnection:
+        job.stop.until = max(job.stop.until, job.timers[timer])
 
 
 def of_final_copy(job: JobState, advanced_at: float | None) -> float:

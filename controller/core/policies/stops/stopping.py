@@ -188,6 +188,7 @@ def agree(job: JobState) -> bool:
         _set_stop_step(job)
     if stop.request is not None:
         lead_time.follow_stop(job)
+        stop_deadline.limit_pause(job)
     if job.phase in ENDING:
         return False
     parked_ranks.decide(job, lead_s(job))

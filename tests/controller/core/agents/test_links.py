@@ -73,6 +73,53 @@ def test_a_controller_that_reaches_no_agent_waits_before_declaring_them_lost() -
     assert core.ending[0] == 91
 
 
+def cut_off(core: CoreHarness, *, seconds: float) -> None:
+    """Let the only agent be unreachable for that long."""
+    core.link_lost("n0")
+    core.wait()
+    until = core.now + seconds
+    while core.job.deadline() < until and core.phase is JobPhase.RUNNING:
+        core.wait()
+    if core.phase is JobPhase.RUNNING:
+        core.now = until
+        core.attach()
+
+
+@pytest.mark.parametrize("outage_s", [5.0, 50.0])
+@pytest.mark.parametrize(
+    ("settings", "request_"),
+    [
+        ({"preempt_time": 20.0}, StopAsked(143, "perdure stop")),
+        ({}, StopAsked(75, "SIGUSR1", at=0.0)),
+    ],
+)
+def test_outages_do_not_extend_a_stop_whose_time_the_user_or_the_scheduler_has_set(
+    settings: dict[str, float], request_: StopAsked, outage_s: float
+) -> None:
+    core = CoreHarness((2,), with_(heartbeat_timeout=100.0, **settings)).form()
+    core.do(request_)
+    deadline = core.now + core.settings.lead_s
+    while core.phase is JobPhase.RUNNING:
+        assert core.now < deadline
+        cut_off(core, seconds=outage_s)
+    assert core.now == pytest.approx(deadline, abs=1.0)
+
+
+def test_outages_pause_any_other_stop_and_never_give_it_its_time_again() -> None:
+    core = CoreHarness((2,), with_(heartbeat_timeout=100.0, last_call_wait=1.0)).form()
+    core.do(StopAsked(143, "perdure stop"))
+    core.now += 30.0
+    left_s = core.state.stop.until - core.now
+    for _ in range(3):
+        cut_off(core, seconds=70.0)
+        assert core.phase is JobPhase.RUNNING
+        assert 0.0 < core.state.stop.until - core.now < left_s
+        left_s = core.state.stop.until - core.now
+    core.now += left_s
+    core.wait()
+    assert core.phase is JobPhase.STOPPING
+
+
 def test_a_job_without_agents_stops_promptly_on_request() -> None:
     """`scancel JOB.0` kills all agents at once, and the batch script then signals the controller."""
     core = CoreHarness((2, 2), with_(heartbeat_timeout=60.0)).form()
