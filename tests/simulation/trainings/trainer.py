@@ -188,8 +188,8 @@ class Trainer(SimRank):
         """The tiers that are still to be written, by checkpoint and shard."""
         self._staged: set[tuple[SaveId, int]] = set()
         """Those that have been offered to the controller after a fault."""
-        self._numbers: dict[tuple[SaveId, int], int] = {}
-        """Counts the starts of each shard, so that the timers of a dead writer do nothing."""
+        self._numbers: Counter[tuple[SaveId, int, Tier]] = Counter()
+        """Counts the starts of each shard on each tier, so that the timers of a dead writer do nothing."""
         self._retries: dict[tuple[SaveId, int], Retry] = {}
         """The shards that `save` has refused, and that the writer tries again."""
         self._promoted: set[SaveId] = set()
@@ -549,13 +549,14 @@ class Trainer(SimRank):
         self.attempt.began_write(self, save)
 
     def _start(self, save: SaveId, rank: int, tiers: list[Tier], *, after_s: float = 0.0, is_periodic: bool) -> None:
-        seconds, number = after_s, self._numbers.setdefault((save, rank), 0)
+        seconds = after_s
 
-        def end(tier: Tier) -> None:
-            if self._numbers[save, rank] == number:
+        def end(tier: Tier, number: int) -> None:
+            if self._numbers[save, rank, tier] == number:
                 self.end_write(save, rank, tier)
 
         for tier in tiers:
+            number = self._numbers[save, rank, tier]
             if tier is Tier.DURABLE and self._retries and self._supersedes(save, rank):
                 self.clock.after(seconds, partial(self._give_up_retries, save))
             if tier is Tier.DURABLE and (slow_s := self.attempt.slow_write_s) is not None:
@@ -565,11 +566,11 @@ class Trainer(SimRank):
                 self.clock.after(seconds, partial(writer.add, shard))
                 continue
             seconds += self.clock.chance.uniform(0.01, 0.1 if tier is Tier.LOCAL else self.attempt.write_s)
-            self.clock.after(seconds, partial(end, tier))
+            self.clock.after(seconds, partial(end, tier, number))
 
     def is_current(self, save: SaveId, rank: int, number: int) -> bool:
         """Whether a durable write that has begun with that `number` is still under way."""
-        return self._numbers[save, rank] == number and self.is_writing(save, rank)
+        return self._numbers[save, rank, Tier.DURABLE] == number and self.is_writing(save, rank)
 
     def held_shards(self) -> set[tuple[SaveId, int]]:
         """Return the shards of which this rank's writer has written or is writing any tier."""
@@ -617,7 +618,7 @@ class Trainer(SimRank):
         pause_s = retry.writers_pause_s(now)
         if pause_s is not None:
             self.clock.say(self, f"retries {save!r} in {pause_s:.1f} s")
-            self._numbers[save, rank] += 1
+            self._numbers[save, rank, Tier.DURABLE] += 1
             self._start(save, rank, [Tier.DURABLE], after_s=pause_s, is_periodic=False)
         return pause_s is not None
 
@@ -628,7 +629,7 @@ class Trainer(SimRank):
     def _give_up_retries(self, successor: SaveId) -> None:
         for (save, rank), retry in list(self._retries.items()):
             if save < successor:
-                self._numbers[save, rank] += 1
+                self._numbers[save, rank, Tier.DURABLE] += 1
                 self.end_write(save, rank, Tier.DURABLE, retry.error)
 
     def lose_writer(self) -> None:
@@ -639,7 +640,7 @@ class Trainer(SimRank):
             if not tiers or any((save, rank, tier) in self._streamed for tier in tiers):
                 continue
             self.attempt.covers("dead writer")
-            self._numbers[save, rank] += 1
+            self._numbers.update((save, rank, tier) for tier in tiers)
             self._retries.pop((save, rank), None)
             is_on_disk = self._has_local_copy(save, rank)
             self._dead_writers[save, rank] += 1
