@@ -24,6 +24,7 @@ from ....protocol.exit_codes import ExitCode
 from ....protocol.messages.controller_agent import Directive, Kill, Phase, SlotPhase
 from ....protocol.names import NO_ROUND
 from ....protocol.training import TrainingRecord
+from ..saves.after_fault import relays
 from ..saves.orders import first_rank, first_writable
 from ..saves.ownership import launches
 from ..saves.resume import restores
@@ -60,7 +61,7 @@ def changed_directives(job: JobState) -> list[SendDirective]:
     if shared.phase is Phase.HOLD and job.preview is not None:
         round = job.preview
     assigns_ranks = shared.phase in (Phase.RUN, Phase.HOLD)
-    has_orders = job.saves.has_orders or bool(job.copy.orders)
+    has_orders = job.saves.has_orders or bool(job.copy.orders) or relays.have_orders(job)
     may_have_daemon_orders = has_orders or shared.phase is Phase.END or job.unwritable.test is not None
     tables = _tables(job)
 
@@ -332,7 +333,7 @@ def _with_daemon_orders(directive: Directive, job: JobState, agent: AgentRecord)
     node = agent.node
     if (node in saves.local_prunes or node in saves.copy_orders) and job.daemons.speaker(node) is agent:
         newest = list(saves.local_prunes.get(node, ()))[-PRUNES_AT_ONCE:]
-        prunes += [Prune(save, Tier.LOCAL) for save in newest]
+        prunes += [Prune(save, Tier.LOCAL) for save in newest if not relays.keeps_local_shards(job, save)]
         replications = shard_replication.current_orders(job, node)
     orders = replace(
         directive.daemon_orders,
@@ -340,7 +341,7 @@ def _with_daemon_orders(directive: Directive, job: JobState, agent: AgentRecord)
         prune=tuple(prunes),
         certify=tuple(Certify(save, job.former_directory(save)) for save in certified),
         replicate=replications,
-        copy=tuple(job.copy.orders.get(agent.name, {}).values()),
+        copy=(*job.copy.orders.get(agent.name, {}).values(), *relays.orders_of(job, agent)),
         sweep=_sweeps(job, agent),
         table=_tables(job).get(node),
         write_test=job.unwritable.test if node in job.unwritable.results else None,

@@ -6,6 +6,7 @@ from typing import NamedTuple
 import msgspec
 
 from ....protocol.checkpoints import SaveId, StagedShard, Tier
+from ....protocol.names import AgentName
 from ....protocol.reports.standby import StandbyHistory
 
 WriteKey = tuple[SaveId, Tier]
@@ -38,6 +39,10 @@ class Write(msgspec.Struct):
     """The shards that writer processes had at a fault, even if they are written by now."""
     unconfirmed: set[int] = set()
     """Dead ranks that had announced their shards, until their writer processes report that they have received them."""
+    local_shards: set[tuple[int, str]] = set()
+    """For a durable write: the (rank, node) of the local shards that were written since the fault."""
+    relays: dict[AgentName, list[int]] = {}
+    """The ranks whose shards each agent's daemon copies; see `saves/after_fault/relays.py`."""
 
 
 @dataclass(slots=True)
@@ -101,6 +106,8 @@ class RoundTransfers(msgspec.Struct):
     awaited: WriteKey | None = None
     """The write that the restart waits for; see `saves/after_fault/write_policy.py`."""
     awaited_until: float = 0.0
+    reviewed_roster: int = -1
+    """The version of the roster at the latest review of that wait."""
     is_wait_over: bool = False
     are_last_carried: bool = False
     """Whether the end of the job has already chosen the writes to wait for."""

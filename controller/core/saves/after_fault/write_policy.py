@@ -86,6 +86,7 @@ def answer_offers(job: JobState, *, may_wait: bool = True) -> bool:
         state.unsettled = unsettled.key
         job.arm(Timer.WRITE, SETTLE_S)
         _leave_time_for_rescue(job)
+        job.touch_all()  # a deletion that `relays.py` has held back is due now
         return False
     except NoRescue as refusal:
         is_lost = newest < 0 or (safety.usable_step(job) < newest and not standbys.holds_step(job, newest))
@@ -244,8 +245,11 @@ def holds_failed_round(job: JobState) -> bool:
     is_undecided = transfers.awaited is None and not transfers.is_wait_over
     if is_undecided and transfers.writes and _carry_all(job):
         transfers.is_wait_over = True
-    if transfers.awaited in transfers.writes and job.is_pending(Timer.WRITE):
+    # A lost node may have taken a shard along, and a stop needs the rest of its time for the final copy.
+    has_same_agents = transfers.reviewed_roster == job.roster.version
+    if transfers.awaited in transfers.writes and has_same_agents and job.is_pending(Timer.WRITE):
         return True
+    transfers.reviewed_roster = job.roster.version
     job.disarm(Timer.WRITE)
     if not transfers.is_wait_over and _wait_for_best_write(job):
         return True

@@ -4,6 +4,7 @@ from .....protocol.checkpoints import Tier
 from ...state.job_state import JobState
 from ...state.roster import ALIVE
 from ...state.round import RoundState
+from ...state.saves import CheckpointRecord
 from ...state.transfers import WriteKey
 from .. import retention
 from ..tiers import untracked
@@ -36,6 +37,14 @@ def can_complete(job: JobState, key: WriteKey) -> bool:
     if held_by_ranks and save.step == round.rescue.step:
         return False  # ranks wait for a streamed rescue by themselves, so they have given up an unfinished one
     return all(_has_survived(round, rank) for rank in held_by_ranks)
+
+
+def is_futile(job: JobState, record: CheckpointRecord, tier: Tier) -> bool:
+    """Whether a checkpoint has failed on `tier`, and no survivor offers to supply the missing shards in a rescue."""
+    if not record.is_futile(tier):
+        return False
+    offers = job.round.rescue.offers.values()
+    return not (job.is_of_round(record.save) and any(offer.step == record.step for offer in offers))
 
 
 def _has_survived(round: RoundState, rank: int) -> bool:

@@ -329,3 +329,16 @@ def test_the_summary_does_not_miss_a_standby_whose_commit_a_later_one_has_overta
     job.report_saves("n0", job.save_report(job.save(110), SaveEvent.COMMITTED, DURABLE))
     tally = job.state.saves.tallies[DURABLE]
     assert (tally.saved_count, tally.tried_count) == (2, 2)
+
+
+def test_a_stop_does_not_wait_for_a_shard_that_went_with_a_replaced_agent():
+    job = start()
+    job.fault("n1/0")
+    begin(job, 110)
+    job.stop()
+    job.gate("n0/0", "n1/0")
+    assert job.logged("write_wait")
+    job.link_lost("n1")
+    job.processes["n1"] += 100
+    job.attach("n1")
+    assert job.phase is JobPhase.STOPPING
