@@ -207,7 +207,7 @@ def _renew_attempt_id(job: JobState, base: SaveId) -> None:
     """Continue the attempt with a new ID, and add the pending rollback to `base` to the training's record."""
     training = job.training
     assert training.record is not None, "`_refusal` rejects a rollback of a job without a training record"
-    training.before_rollback = (training.record.pending, training.rollbacks)
+    training.before_rollback = (training.record.pending, training.rollbacks, job.saves.suspicions)
     training.first_attempt_id = training.first_attempt_id or job.attempt_id
     training.first_round = job.round.index + 1
     job.attempt_id = new_attempt_id(training.record.id, int(job.began_wall + job.now - job.began), job.attempt_id)

@@ -10,7 +10,7 @@ from ....protocol.remarks import Remarks
 from ....protocol.skips import Skip
 from ....protocol.training import Leftover, Rollback, TrainingRecord, TrainingScan
 from .roster import AgentRecord
-from .saves import CheckpointRecord
+from .saves import CheckpointRecord, Suspicions
 
 
 class CommittedStep(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -54,8 +54,8 @@ class TrainingState(msgspec.Struct):
     """The home by which it was identified, as configured."""
     rollbacks: tuple[Rollback, ...] = ()
     """The rollbacks that apply to this attempt, including its own from the first round on."""
-    before_rollback: tuple[Rollback | None, tuple[Rollback, ...]] = (None, ())
-    """The record's `pending`, and `rollbacks`, before the latest `perdure rollback`."""
+    before_rollback: tuple[Rollback | None, tuple[Rollback, ...], Suspicions] | None = None
+    """The record's `pending`, `rollbacks`, and the evidence against checkpoints, before the latest `perdure rollback`."""
     is_rollback_done: bool = False
     """Whether an earlier job has carried out the rollback that `ckpt_step` asks for."""
     first_attempt_id: int = 0

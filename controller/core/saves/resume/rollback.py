@@ -90,7 +90,8 @@ def undo(job: JobState, pending: PendingRequest, why: str) -> bool:
     """Return to the branch that an operator's tentative rollback has left, and fail its request. Returns True."""
     training = job.training
     assert training.record is not None, "a rollback is applied only to a training that has a record"
-    earlier, training.rollbacks = training.before_rollback
+    assert training.before_rollback is not None, "only an applied rollback is tentative"
+    earlier, training.rollbacks, job.saves.suspicions = training.before_rollback
     training.revise(training.record, pending=earlier)
     step = max(_best_step(job), 0)
     job.budget.go_back(step, job.round.index + 1)

@@ -9,7 +9,7 @@ from perdure.protocol.control.script_requests import FrameworkCheckpoint
 
 from ....mentions import Mentions
 from .failing import fail
-from .rollbacks import ask, come_back, next_attempt, roll_back, save_present, trained
+from .rollbacks import ask, come_back, next_attempt, reenter, roll_back, save_present, trained
 
 
 def test_no_later_round_or_attempt_returns_to_the_abandoned_steps():
@@ -249,6 +249,18 @@ def test_a_kept_checkpoint_outlasts_its_quarantine():
         core.published(step)
     assert core.pruned("n0", Tier.DURABLE)
     assert kept not in core.state.saves.durable_prunes
+
+
+def test_a_quarantine_can_still_be_lifted_after_a_rollback_is_undone():
+    core = trained(num_in_job_restarts=20)
+    core.restart()
+    while core.resumed[0] == 30:
+        core.again(error="ValueError")
+    ask(core, 10)
+    reenter(core)
+    while core.phase is JobPhase.RUNNING:
+        core.again(error="ValueError")
+    assert Mentions("step 30") in core.logged("quarantine_lifted")
 
 
 def test_an_abandoned_checkpoint_is_not_missing_in_the_summary():
