@@ -6,14 +6,16 @@ then a write or a copy is under way.** The rule sees only the records, so the or
 Rules:
 1. A step is due if its checkpoint was meant for `save`, or if `save_interval` had asked for it before the round began.
    When the job ends, every step is due, because its next attempt may run on other nodes. That is the *final copy*.
-   If it fails, its step is still due in the next attempt.
+   So a step that an earlier attempt has left on the local tier is due once a round resumes from it.
 2. The checkpoint daemons make the copy, so it needs no rank. They retry transient errors, and another holder takes
    over a shard that a node cannot copy. `save_timeout` limits the time without progress.
-3. While the job trains, the ranks' own writes come first, because both need the same space and bandwidth. A failed copy
-   is repeated after a pause. A framework that writes `save` itself also repeats its own saves.
+3. While the job trains, the ranks' own writes come first, because both need the same space and bandwidth. A copy that
+   `save` has refused is repeated after a pause. A framework that writes `save` itself also repeats its own saves.
 4. An ending job first lets its writer processes finish, also those of dead ranks. The agents then stop their ranks, and
    stay until no newer step is left to copy, `save` has refused a copy, or the deadline of a stop has passed. A second
    signal ends that wait.
+5. An agent that has just joined may list shards of a better checkpoint, on either tier. An ending job waits for that
+   list, but leaves at least half of a stop's time for the copy.
 """
 
 from ....protocol.checkpoints import Tier
@@ -46,7 +48,7 @@ LONGEST_PAUSE_S = 160.0
 """The pause after a failed copy doubles between these bounds."""
 
 INVENTORY_S = 10.0
-"""How long the final copy waits for a new agent to list its shards, before it takes an older checkpoint."""
+"""How long an ending job waits for a new agent to list its shards."""
 
 
 def is_needed(job: JobState) -> bool:
@@ -65,6 +67,8 @@ def advance(job: JobState) -> bool:
     # A stop has already waited for these writes, as far as its deadline allows.
     elif is_ending and job.stop.request is None and write_policy.carry_last_writes(job):
         return True
+    if copy.phase is CopyPhase.LISTING:
+        return _await_inventories(job)
     if copy.is_active:
         return _supervise(job)
     if is_ending:
@@ -161,7 +165,12 @@ def _has_lost_writer(job: JobState, record: CheckpointRecord) -> bool:
 def _begin_final_copy(job: JobState) -> bool:
     """Copy the newest checkpoint that `save` lacks, or else dismiss the agents."""
     copy = job.copy
-    record = _final_checkpoint(job)
+    if _may_learn_of_better(job):
+        copy.phase = CopyPhase.LISTING
+        _restart_clock(job)
+        job.touch_all()
+        return True
+    record = copy_choice.choose(job)
     if record is not None and copy.refusal is None:
         return _begin(job, record)
     if record is not None and job.code not in NO_COPY_CODES:  # for the job's last line
@@ -180,15 +189,35 @@ def _begin_final_copy(job: JobState) -> bool:
     return True
 
 
-def _final_checkpoint(job: JobState) -> CheckpointRecord | None:
-    """Return the best checkpoint to copy. An agent that has just joined may yet list the shards that it lacks."""
-    if _awaits_inventory(job):
-        return next(iter(copy_choice.candidates(job)), None)
-    return copy_choice.choose(job)
+def _may_learn_of_better(job: JobState) -> bool:
+    """Whether a missing inventory may give the ending job a newer step to copy, or change its exit code."""
+    if job.copy.refusal is not None or not job.awaits_inventory:
+        return False
+    if job.code == ExitCode.COMPLETED and last_step.may_be_unreported(job):
+        return True
+    newest = next(iter(copy_choice.candidates(job)), None)
+    return newest is not None and not newest.local_is_good(job.daemons.remaining)
 
 
-def _awaits_inventory(job: JobState) -> bool:
-    return not job.roster.without_inventory <= job.saves.late_agents
+def _await_inventories(job: JobState) -> bool:
+    copy = job.copy
+    until = copy.began + INVENTORY_S
+    if job.stop.request is not None:
+        until = min(until, (copy.began + stop_deadline.of_final_copy(job, None)) / 2)
+    if job.now >= until:
+        job.saves.late_agents.update(job.roster.without_inventory)
+    if _may_learn_of_better(job):
+        _wait_until(job, until)
+        return False
+    copy.phase = CopyPhase.IDLE
+    job.disarm(Timer.COPY)
+    return True
+
+
+def _wait_until(job: JobState, until: float) -> None:
+    job.timers[Timer.COPY] = until
+    if job.phase is JobPhase.STOPPING and not job.saves.carried:  # the agents' time to exit begins after the copy
+        job.disarm(Timer.STOP)
 
 
 # ---- the copy -------------------------------------------------------------------------------------------------
@@ -199,6 +228,7 @@ def _begin(job: JobState, record: CheckpointRecord) -> bool:
     copy.phase = CopyPhase.PREPARING
     copy.record = record
     copy.is_final = job.phase is JobPhase.STOPPING
+    copy.has_outlasted_controller = False
     copy.failure = None
     copy.failed_on = set()
     _restart_clock(job)
@@ -230,22 +260,16 @@ def _supervise(job: JobState) -> bool:
         copy.fail(copy.refusal)
     until, limit = _deadline(job)
     if job.now >= until:
-        copy.fail(f"{awaited(job)} did not finish {limit}")
+        copy.fail(f"{_awaited(job)} did not finish {limit}")
     if copy.failure is not None:
         return _end(job, record)
     if copy.phase is CopyPhase.PREPARING and not record.local_is_good(job.daemons.remaining):
-        until = min(until, copy.began + INVENTORY_S)
-        if job.now >= until:
-            job.saves.late_agents.update(job.roster.without_inventory)
-        if not _awaits_inventory(job):
-            return _end(job, record)
-    elif copy.phase is CopyPhase.PREPARING and not retention.is_being_deleted(job, record.save, Tier.DURABLE):
+        return _end(job, record)
+    if copy.phase is CopyPhase.PREPARING and not retention.is_being_deleted(job, record.save, Tier.DURABLE):
         _order_all(job, record)
         return True
     _log_progress(job, record)
-    job.timers[Timer.COPY] = until
-    if copy.is_final and not job.saves.carried:  # the agents' time to exit begins after the copy
-        job.disarm(Timer.STOP)
+    _wait_until(job, until)
     return False
 
 
@@ -297,14 +321,17 @@ def _end(job: JobState, record: CheckpointRecord) -> bool:
     job.touch_all()
     if copy.failure is None:
         copy.pause_s = 0.0
-    elif not copy.is_final:
+        return True
+    if not copy.is_final:
         _log(job, record, f"could not copy step {record.step} to save: {copy.failure}; trying again", level="warning")
+    # Lost shards say nothing about `save`, and a failure during a failover may be long past.
+    if copy.has_outlasted_controller or not record.local_is_good(job.daemons.remaining):
+        return True
+    if copy.is_final:
+        copy.refusal = copy.failure
+    else:
         copy.pause_s = min(max(2 * copy.pause_s, FIRST_PAUSE_S), LONGEST_PAUSE_S)
         job.arm(Timer.COPY, copy.pause_s)
-    elif record.local_is_good(job.daemons.remaining):  # otherwise `save` is not at fault, and may take an older step
-        copy.refusal = copy.failure
-    else:  # a further wait for the missing inventories would fail at once, and for ever
-        job.saves.late_agents.update(job.roster.without_inventory)
     return True
 
 
@@ -322,11 +349,9 @@ def _deadline(job: JobState) -> tuple[float, str]:
     return min(limits)
 
 
-def awaited(job: JobState) -> str:
+def _awaited(job: JobState) -> str:
     """Name what the active copy waits for."""
     copy = job.copy
-    if copy.phase is CopyPhase.PREPARING and _awaits_inventory(job):
-        return f"the inventories of {wording.listing(sorted(agent.name for agent in job.roster.without_inventory))}"
     if copy.phase is CopyPhase.PREPARING:
         return "the deletion of its failed write"
     if copy.phase is CopyPhase.COMMITTING:
@@ -341,7 +366,7 @@ def _log_progress(job: JobState, record: CheckpointRecord) -> None:
         return
     copy.logged_s = elapsed_s
     shards = f"{len(record.durable.digests)} of {counted(record.world_size, 'shard')}"
-    _log(job, record, f"step {record.step}: {shards} copied after {elapsed_s:.0f} s; waiting for {awaited(job)}")
+    _log(job, record, f"step {record.step}: {shards} copied after {elapsed_s:.0f} s; waiting for {_awaited(job)}")
 
 
 def _log(job: JobState, record: CheckpointRecord, text: str, *, level: str = "info") -> None:
@@ -362,5 +387,6 @@ def _restart_clock(job: JobState) -> None:
 def on_failover(job: JobState) -> None:
     """Restart the copy's deadlines, which are on the previous controller's clock."""
     _restart_clock(job)
-    if job.copy.is_final and job.copy.is_active and job.stop.request is not None:
+    job.copy.has_outlasted_controller = True
+    if job.phase is JobPhase.STOPPING and job.copy.is_active and job.stop.request is not None:
         stop_deadline.begin(job, job.settings.lead_s)

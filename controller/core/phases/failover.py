@@ -59,7 +59,6 @@ def on_opened(job: JobState, event: Opened) -> None:
         job.diagnoses.inherit(past.cases)
         job.training.skips = past.skips
         job.training.committed = past.committed
-        job.copy.inherited_step = past.uncopied_step
         job.editions.current = past.edition
         chaos.simulate(job, was_injected=past.simulated)
         job.learning.known = event.limits  # only the first controller loads these
@@ -151,6 +150,8 @@ def _restart_timers(job: JobState) -> None:
     # Agents that have stopped their ranks do not reconnect.
     if not job.has_dismissed_agents and job.roster.away:
         links.await_agents(job)
+        if job.phase is JobPhase.STOPPING and job.stop.request is not None:
+            links.limit_wait(job, settings.lead_s / 2)  # the other half is for a copy without the missing agents
     if job.phase is JobPhase.RUNNING and job.round.times.entered is None:
         entry_s, _ = job.script.entry_timeout(settings)
         job.arm(Timer.ENTRY, entry_s)

@@ -174,6 +174,9 @@ def _choose_checkpoint(job: JobState, index: int, assignments: dict[int, SlotRec
     if plan is not None:
         if directory := job.former_directory(plan.resume.save):
             plan.resume = replace(plan.resume, directory=directory)
+        # A framework that writes `save` itself declares that only after the round has begun.
+        if plan.resume.save.attempt_id != job.attempt_id and not plan.resume.is_untracked:
+            job.copy.inherited_step = plan.resume.step
         if is_first:
             _warn_of_higher_step(job, plan)
     elif is_first and job.keeps_saves and not framework_resumes(job):
@@ -184,9 +187,11 @@ def _choose_checkpoint(job: JobState, index: int, assignments: dict[int, SlotRec
 
 
 def _handle_no_checkpoint(job: JobState, error: NoCheckpoint) -> bool:
-    """Lift a quarantine so that planning can try again, or end the job."""
+    """Lift a quarantine or withdraw a deletion so that planning can try again, or end the job."""
     if quarantine.lift(job, "no other checkpoint is left to try", unreadable=False):
         ledger.review_queued(job)
+        return True
+    if retention.take_back_superseded(job):
         return True
     quarantine.lift(job, "no checkpoint could be read, so the storage may be the cause")
     ledger.review_queued(job)
@@ -220,8 +225,10 @@ def _failed_start_of_script(job: JobState) -> Fault | None:
     for record in slots:
         state = record.state
         exit = state.exit
-        # A signal, a kill by perdure or a faulty device says nothing about the script.
-        if not record.failed_starts or exit is None or exit.code <= 0 or exit.killed_by or record.defect:
+        # A signal or a kill by perdure says nothing about the script.
+        if not record.failed_starts or exit is None or exit.code <= 0 or exit.killed_by:
+            continue
+        if record.defect and not script_errors.is_syntax_error(exit.stderr):  # a faulty device may cause any other
             continue
         if (everywhere and job.stop.planned) or script_errors.is_bug_at_start(exit.stderr, everywhere=everywhere):
             text = f"exited with code {exit.code} before it reached the training code"

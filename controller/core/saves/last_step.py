@@ -15,15 +15,22 @@ from .tracking import outcomes
 def checked_end(job: JobState, reason: str) -> tuple[int, str]:
     """Return the exit code and reason of a job that would end with code 0 for `reason`.
 
-    The code stays 0 while a copy may yet store the work. The job checks again before it dismisses its agents.
+    The code stays 0 while the work may yet be stored. The job checks again before it dismisses its agents.
     """
-    if job.copy.is_active or (job.copy.phase is CopyPhase.IDLE and copy_choice.choose(job) is not None):
+    if job.copy.is_active:
+        return ExitCode.COMPLETED, reason
+    if job.copy.phase is CopyPhase.IDLE and (may_be_unreported(job) or copy_choice.choose(job) is not None):
         return ExitCode.COMPLETED, reason
     _conclude(job)
     if job.settings.require_stored and (why := outcomes.unstored(job) or _lost_with_node(job)):
         early_end = "" if job.completes_training else f" ({reason})"
         return ExitCode.NOT_STORED, f"the work is not stored{early_end}: {why}"
     return ExitCode.COMPLETED, reason
+
+
+def may_be_unreported(job: JobState) -> bool:
+    """Whether a missing inventory may list shards whose reports were lost with their agent."""
+    return job.awaits_inventory and any(record.agent.lost for record in job.round.assignments.values())
 
 
 def _lost_with_node(job: JobState) -> str | None:

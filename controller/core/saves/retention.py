@@ -149,7 +149,7 @@ def drop_superseded(job: JobState, tier: Tier) -> None:
         postponed = _postpone_one(job, surplus)
         for record in surplus:
             if record is not postponed:
-                drop(job, record, tier)
+                _retire(job, record)
         return
     for record in _local_surplus(job):
         shard_replication.log_lag(job, record)
@@ -189,8 +189,30 @@ def drop_postponed(job: JobState) -> bool:
     divergence.publish(job)
     for record in _durable_surplus(job):
         if record.save == previous:
-            drop(job, record, Tier.DURABLE)
+            _retire(job, record)
     return False
+
+
+def _retire(job: JobState, record: CheckpointRecord) -> None:
+    record.is_superseded = record.durable_is_good
+    drop(job, record, Tier.DURABLE)
+
+
+def take_back_superseded(job: JobState) -> bool:
+    """Withdraw the pending deletions of checkpoints whose successor has proved damaged. Return whether there were any.
+
+    A deletion may still finish. The restore then fails, as for any checkpoint that lacks files.
+    """
+    records = job.saves.records.values()
+    damaged = [each for each in records if each.durable.is_present and (each.durable.bad or each.durable.bad_shards)]
+    retired = [each for each in records if each.is_superseded and each.durable.state is TierState.RETIRED]
+    wanted = [each for each in retired if any(other.step > each.step for other in damaged)]
+    for record in wanted:
+        record.is_superseded = False
+        record.durable.move_to(TierState.COMMITTED)
+        job.saves.dropped.pop((record.save, Tier.DURABLE), None)
+        orders.end_prune(job, record.save, Tier.DURABLE, "")
+    return bool(wanted)
 
 
 def _durable_surplus(job: JobState) -> list[CheckpointRecord]:

@@ -11,15 +11,17 @@ from .saves import CheckpointRecord
 
 class CopyPhase(Enum):
     IDLE = auto()
+    LISTING = auto()
+    """An ending job waits for an agent to list its shards, before it chooses a checkpoint."""
     PREPARING = auto()
-    """A failed write of the checkpoint is still being deleted from `save`, or an agent has yet to list its shards."""
+    """A failed write of the checkpoint is still being deleted from `save`."""
     COPYING = auto()
     COMMITTING = auto()
     OVER = auto()
     """The agents are dismissed, so no further copy can begin."""
 
 
-_ACTIVE = frozenset({CopyPhase.PREPARING, CopyPhase.COPYING, CopyPhase.COMMITTING})
+_ACTIVE = frozenset({CopyPhase.LISTING, CopyPhase.PREPARING, CopyPhase.COPYING, CopyPhase.COMMITTING})
 
 
 class DurableCopy(msgspec.Struct):
@@ -36,6 +38,8 @@ class DurableCopy(msgspec.Struct):
     """The shards that a node could not copy, as (rank, node)."""
     follows_writers: bool = False
     """See `CopyShard.follows_writers`."""
+    has_outlasted_controller: bool = False
+    """Whether a failover has happened since the copy began."""
     began: float = 0.0
     advanced_at: float | None = None
     logged_s: float = 0.0
@@ -47,7 +51,7 @@ class DurableCopy(msgspec.Struct):
     refusal: str | None = None
     """Why the job ends without a further copy."""
     inherited_step: int = 0
-    """The previous attempt's `uncopied_step`."""
+    """The step of the latest checkpoint of an earlier attempt that a round has resumed from."""
     reviewed: tuple[object, ...] = ()
     """The inputs of the latest decision; see `copying._has_news`."""
     suspects: set[SaveId] = set()
@@ -58,13 +62,6 @@ class DurableCopy(msgspec.Struct):
     @property
     def is_active(self) -> bool:
         return self.phase in _ACTIVE
-
-    @property
-    def uncopied_step(self) -> int:
-        """The step that the job's end leaves on the local tier, or 0."""
-        if self.phase is not CopyPhase.OVER or self.record is None or self.failure is None:
-            return 0
-        return self.record.step
 
     def is_copying(self, save: SaveId) -> bool:
         """Whether the files of `save` on the durable tier belong to the copy."""

@@ -344,6 +344,11 @@ class JobState(msgspec.Struct):
         return Timer.ATTACH in self.timers
 
     @property
+    def awaits_inventory(self) -> bool:
+        """Whether an agent has yet to list its checkpoints, and no wait for that has expired."""
+        return not self.roster.without_inventory <= self.saves.late_agents
+
+    @property
     def has_dismissed_agents(self) -> bool:
         """Whether the agents exit as soon as they have stopped their ranks."""
         return self.phase in ENDING and not self.saves.carried and not self.copy.is_active
@@ -576,7 +581,6 @@ class JobState(msgspec.Struct):
             cases=cases,
             edition=self.editions.for_next_attempt,
             committed=self._committed,
-            uncopied_step=self.copy.uncopied_step,
             unstored_stops=unstored_stops,
             stop_s=self.speeds.next_stop_s,
             is_measured=self.speeds.is_measured,

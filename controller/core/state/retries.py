@@ -68,7 +68,6 @@ class AttemptCarryover(msgspec.Struct, frozen=True, omit_defaults=True):
     deadlock: the latest proven deadlock, unless the training has passed its step.
     edition: the files that the job has taken, unless the next attempt takes the present ones.
     committed: the newest step in `save`.
-    uncopied_step: the step whose final copy has failed, so that it is still due in `save`.
     has_retried_memory: one of the consecutive retries was for OOM kills on several nodes.
     """
 
@@ -95,7 +94,6 @@ class AttemptCarryover(msgspec.Struct, frozen=True, omit_defaults=True):
     unfinished_stop_s: float = 0.0
     edition: Edition | None = None
     committed: CommittedStep | None = None
-    uncopied_step: int = 0
     has_retried_memory: bool = False
 
     @property
@@ -108,7 +106,6 @@ class AttemptCarryover(msgspec.Struct, frozen=True, omit_defaults=True):
             unstored_stops=self.unstored_stops,
             edition=self.edition,
             committed=self.committed,
-            uncopied_step=self.uncopied_step,
         )
 
     @property

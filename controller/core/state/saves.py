@@ -78,7 +78,7 @@ TIER_TRANSITIONS: dict[TierState, set[TierState]] = {
     _S.REPLACED: {_S.COMMITTED, _S.DISCARDED, _S.DELETED},
     _S.ABANDONED: {_S.DELETED},
     _S.DISCARDED: {_S.DELETED},
-    _S.RETIRED: {_S.DISCARDED, _S.DELETED},
+    _S.RETIRED: {_S.COMMITTED, _S.DISCARDED, _S.DELETED},
     _S.DELETED: set(),
 }
 """The allowed next states. Several arrows lead to COMMITTED and DELETED, because a checkpoint daemon may report either
@@ -234,6 +234,8 @@ class CheckpointRecord:
     """Whether a round could not resume from the local shards. If some are still missing, deletion is logged."""
     is_kept: bool = False
     """Whether it is exempt from retention, because `perdure checkpoint --keep` has saved it."""
+    is_superseded: bool = False
+    """Whether its deletion from the durable tier was ordered only because a newer checkpoint exists."""
     is_marked_extra: bool = False
     """Whether this job or an earlier one has stored it as an extra checkpoint; see `saves/tracking/extras.py`."""
     is_for_reload: bool = False

@@ -8,10 +8,12 @@ from ....protocol.faults import NO_RESTORE, DeviceError, ErrorOrigin, Fault, Fau
 _IMPORT_ERRORS = frozenset({"ImportError", "ModuleNotFoundError"})
 """These also occur on a node that lacks a mount or a library."""
 
+_SYNTAX_ERRORS = frozenset({"SyntaxError", "IndentationError", "TabError"})
+
 _CODE_ERRORS = frozenset(
     {
-        "SyntaxError", "IndentationError", "TabError", "NameError", "TypeError", "AttributeError", "ArgumentError",
-        "ConfigurationError", "UnknownSection", "UnsupportedVersion",
+        *_SYNTAX_ERRORS, "NameError", "TypeError", "AttributeError", "ArgumentError", "ConfigurationError",
+        "UnknownSection", "UnsupportedVersion",
     }
 )  # fmt: skip
 
@@ -122,6 +124,11 @@ def is_bug_at_start(stderr: str, *, everywhere: bool) -> bool:
     """Whether the stderr of a process that could not start ends with a bug. everywhere: no process could start."""
     error = _last_error_in(stderr)
     return error in _CODE_ERRORS | _LOGIC_ERRORS or (everywhere and error in _IMPORT_ERRORS)
+
+
+def is_syntax_error(stderr: str) -> bool:
+    """Whether the stderr of a process shows that its code does not compile."""
+    return _last_error_in(stderr) in _SYNTAX_ERRORS
 
 
 def _last_error_in(stderr: str) -> str:

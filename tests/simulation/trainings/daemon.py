@@ -10,6 +10,7 @@ from msgspec.structs import replace
 
 from perdure.checkpoint_io.daemon.orders import DELAYED_S
 from perdure.checkpoint_io.storage.commits import quarantined
+from perdure.controller.core.state.durable_copy import CopyPhase
 from perdure.protocol import training
 from perdure.protocol.checkpoints import (
     NO_ORDERS,
@@ -59,7 +60,7 @@ class Daemon:
     def _stores(self, order: AnOrder) -> bool:
         if isinstance(order, Prune):  # a copy begins with the deletion of the failed write that has its name
             copy = self._attempt.controller.job.state.copy
-            return order in self._retries and copy.is_active and copy.record.save == order.save
+            return order in self._retries and copy.phase is CopyPhase.PREPARING and copy.record.save == order.save
         return isinstance(order, CommitOrder | CopyShard)
 
     # ---- the inventory ------------------------------------------------------------------------------------------

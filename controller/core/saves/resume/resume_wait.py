@@ -48,10 +48,9 @@ def _begin_for_commit(job: JobState) -> bool:
 
 
 def _begin_for_inventories(job: JobState) -> bool:
-    missing = job.roster.without_inventory
-    if missing <= job.saves.late_agents:
+    if not job.awaits_inventory:
         return False
-    if len(missing) < job.roster.agents_not_lost() and not choose.lacks_local_shards(job):
+    if len(job.roster.without_inventory) < job.roster.agents_not_lost() and not choose.lacks_local_shards(job):
         return False
     text = f"waiting up to {INVENTORY_TIMEOUT_S:g} s for the checkpoint inventory of {_without_inventory(job)}"
     job.log(InventoryWaitEvent(text))

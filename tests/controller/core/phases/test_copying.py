@@ -1,17 +1,20 @@
 """In every phase, the job copies a local checkpoint to `save` if that lacks a step that is due."""
 
 import pytest
+from msgspec.structs import replace
 
 from perdure.controller.core.saves.risk import risk
 from perdure.controller.core.saves.safety import Loss, safe_step
-from perdure.controller.core.state.events import InventoryReceived, Tick
+from perdure.controller.core.state.events import Attached, InventoryReceived, Opened, Tick
 from perdure.controller.core.state.phase import JobPhase
-from perdure.protocol.checkpoints import SaveEvent, ShardFailure
+from perdure.protocol.checkpoints import SaveEvent, SaveId, ShardFailure
 from perdure.protocol.control.script_requests import CommandLimits
+from perdure.protocol.exit_codes import ExitCode
+from perdure.protocol.host.process_id import ProcessId
 from perdure.protocol.reports.risk import Gap, Protection, RiskReport
 
 from ....mentions import Mentions
-from ..harness_with_saves import DURABLE, LOCAL
+from ..harness_with_saves import BOTH, DURABLE, LOCAL, SavingHarness
 from .test_last_work import answer, copies, fail, finish, replicated, trained
 
 
@@ -77,6 +80,33 @@ def test_a_failed_copy_is_repeated_with_the_newest_checkpoint():
     assert copies(job, "n0") == [(25, 0)]
     assert store(job).extra_kind, "it displaces no regular checkpoint"
     assert Mentions("step 20", "EACCES") in job.logged("catch_up")
+
+
+def test_a_copy_that_has_lost_its_shards_delays_no_other():
+    job = missed(replicated(replacement_timeout=600))
+    job.silent("n1")
+    job.gate("n0/0")
+    assert copies(job, "n0") == [(18, 0), (18, 1)]
+
+
+def test_a_copy_that_has_failed_during_a_failover_is_repeated_at_once_but_only_once():
+    job = missed(trained())
+    job.do(Opened("job", 1, 2, 2, job.settings))
+    job.attach()
+    for wanted in ([(20, 0)], []):
+        answer(job, "n0", SaveEvent.FAILED, "EACCES")
+        delete(job)
+        assert copies(job, "n0") == wanted
+
+
+@pytest.mark.parametrize(("is_untracked", "wanted"), [(False, [(25, 0)]), (True, [])])
+def test_a_step_that_an_earlier_job_has_left_on_the_local_tier_is_due(is_untracked, wanted):
+    job = SavingHarness((1, 1), BOTH)
+    for rank, (agent, node) in enumerate(job.nodes.items()):
+        shard = job.found(0, save=SaveId(25, 1, 3), event=SaveEvent.WRITTEN, tier=LOCAL, rank=rank, node=node)
+        job.stock[agent] = [job.found(20), replace(shard, is_untracked=is_untracked)]
+    job.open()
+    assert (job.resumed, copies(job, "n0")) == ((25, "local"), wanted)
 
 
 def test_an_older_checkpoint_is_copied_if_the_due_one_has_failed_on_both_tiers():
@@ -183,3 +213,49 @@ def test_the_final_copy_waits_for_the_inventory_of_a_returning_node(is_listed):
     else:
         job.do(Tick(), 10.0)
     assert finish(job).safe_step == (18 if is_listed else 10)
+
+
+def test_a_missing_inventory_leaves_a_stop_time_to_copy_an_older_step():
+    job = replicated(is_for_save=False, preempt_time=8)
+    job.only_local(19)
+    job.stop()
+    replace_agent(job, "n1")
+    began = job.now
+    while not copies(job, "n0"):
+        job.wait()
+    assert (copies(job, "n0"), job.now - began) == ([(18, 0), (18, 1)], pytest.approx(4, abs=0.5))
+
+
+def test_an_agent_that_misses_a_failover_leaves_a_stop_time_to_copy_an_older_step():
+    job = replicated(preempt_time=10)
+    job.only_local(19)
+    job.stop()
+    job.fault("n0/0")
+    assert copies(job, "n1") == [(19, 1)]
+    job.do(Opened("job", 1, 2, 2, job.settings))
+    job.attach("n0")
+    job.do(Tick(), 5.0)
+    assert copies(job, "n0") == [(18, 0), (18, 1)]
+
+
+def replace_agent(job, agent):
+    """Let a new process take the agent's name. It has not sent its inventory yet."""
+    job.link_lost(agent)
+    job.do(Attached(job.hello(agent, process=ProcessId("boot", 99, 1), slots=())))
+
+
+@pytest.mark.parametrize("is_written", [True, False])
+def test_the_exit_code_waits_for_shards_whose_reports_were_lost_with_their_agent(is_written):
+    job = SavingHarness((1, 1), replace(BOTH, non_persistent_local_ckpt_dir=None)).open()
+    job.published(10)
+    job.report("n0/0", step=20)
+    save = job.written(20, DURABLE, [0])
+    job.stop(0, "perdure stop")
+    replace_agent(job, "n1")
+    job.gate("n0/0")
+    assert (job.order("n0").code, job.order("n0").awaits_copy) == (0, True)
+    job.stock["n1"] = [job.save_report(save, SaveEvent.WRITTEN, DURABLE, 1)] * is_written
+    job.take_stock("n1")
+    if is_written:
+        job.report_saves("n0", job.save_report(save, SaveEvent.COMMITTED, DURABLE))
+    assert finish(job).code == (0 if is_written else ExitCode.NOT_STORED)

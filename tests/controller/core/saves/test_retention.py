@@ -1,9 +1,11 @@
 """Old checkpoints are deleted by count, but never the last usable one or one that is being read."""
 
 import msgspec
+import pytest
 
 from perdure.controller.core.state.events import Attached
 from perdure.protocol.checkpoints import SaveEvent, SaveId
+from perdure.protocol.exit_codes import ExitCode
 from perdure.protocol.host.process_id import ProcessId
 
 from ..harness_with_saves import BOTH, DURABLE, LOCAL, SavingHarness
@@ -56,6 +58,20 @@ def test_an_older_checkpoint_is_kept_if_the_newest_is_bad() -> None:
     core.bad(core.save(200), DURABLE)
     core.published(300)
     assert core.pruned("n0", DURABLE) == []
+
+
+@pytest.mark.parametrize("is_deleted_meanwhile", [False, True])
+def test_a_pending_deletion_is_withdrawn_if_the_only_newer_checkpoint_is_bad(is_deleted_meanwhile: bool) -> None:
+    core = keeping(1).open()
+    older = core.published(100)
+    core.bad(core.published(200), DURABLE)
+    assert core.pruned("n0", DURABLE) == [100]
+    core.restart()
+    assert (core.resumed, core.pruned("n0", DURABLE)) == ((100, "durable"), [])
+    if is_deleted_meanwhile:
+        core.report_saves("n0", core.save_report(older, SaveEvent.PRUNED, DURABLE))
+        core.again(error="RestoreError")
+        assert core.ending[0] == ExitCode.CHECKPOINTS_SPENT
 
 
 def test_the_resumed_checkpoint_is_kept_until_the_round_has_saved() -> None:

@@ -13,6 +13,7 @@ from perdure.protocol.errors import permanent
 from perdure.protocol.exit_codes import ExitCode
 from perdure.protocol.faults import DYING, FaultKind
 from perdure.protocol.messages.controller_agent import SlotPhase, SlotState
+from perdure.protocol.reports.node_health import HealthFinding, Problem
 from perdure.worker_runtime.rank.failure import FaultFactory
 
 from ...harness import RANK, CoreHarness
@@ -298,3 +299,14 @@ def test_a_script_that_no_longer_starts_is_not_requeued(slots, error, code):
         core.gone(slot, 1, stderr=f"Traceback\n{error}: the text")
     assert core.ending[0] == code
     assert (f"{error}: the text" in core.ending[1]) is (code == 1)
+
+
+@pytest.mark.parametrize(("error", "code"), [("SyntaxError", 1), ("IndexError", ExitCode.REQUEUE)])
+def test_only_a_syntax_error_is_the_scripts_in_the_slot_of_a_broken_gpu(error, code):
+    core = SavingHarness((1,), msgspec.structs.replace(SETTINGS, replacement_timeout=0)).open()
+    core.gone("n0/0")
+    core.states["n0/0"] = SlotState("n0/0", 0, 2, SlotPhase.STARTING)
+    core.report("n0/0")
+    core.gone("n0/0", 1, stderr=f"Traceback\n{error}: the text")
+    core.checked("n0", HealthFinding(Problem.BROKEN_GPU, "GPU 0 had Xid 79", 0))
+    assert core.ending[0] == code
