@@ -36,7 +36,7 @@ from ..state.roster import AgentRecord
 from ..state.round import RoundState
 from ..state.saves import CheckpointKind, CheckpointRecord, PendingCommit, TierState
 from . import orders, retention
-from .after_fault import carried_writes, standbys
+from .after_fault import carried_writes, relays, standbys, writes
 from .tiers import disk_space, durable_copy, replication_time, shard_replication, spills, untracked
 from .tracking import (
     cancellation,
@@ -79,7 +79,7 @@ def on_inventory(job: JobState, event: InventoryReceived) -> None:
 def take(job: JobState, agent: AgentRecord, reports: tuple[SaveReport, ...], *, from_scan: bool) -> None:
     """Apply an agent's reports about checkpoints. from_scan: they come from its daemon's initial scan."""
     known_count = len(job.saves.records)
-    for report in outcomes.take_drop_ins(job, reports):
+    for report in relays.translate(job, agent, outcomes.take_drop_ins(job, reports)):
         match report.event:
             case SaveEvent.WRITTEN | SaveEvent.FAILED | SaveEvent.PROGRESS:
                 _take_shard(job, report, agent, from_scan=from_scan)
@@ -225,7 +225,7 @@ def _written(job: JobState, report: SaveReport, agent: AgentRecord, *, from_scan
         retention.drop(job, record, report.tier)
     elif is_last_shard:
         _complete(job, record, report.tier, round, agent)
-    elif record.is_futile(report.tier):
+    elif writes.is_futile(job, record, report.tier):
         # The last report may be a success although another rank has failed before.
         retention.drop(job, record, report.tier)
 
@@ -427,7 +427,7 @@ def _failed(job: JobState, report: SaveReport, *, from_scan: bool) -> None:
     # A rescue may write the shard again, so a failure at its step is not final.
     if not on_tier.dropped and 0 <= report.rank < record.world_size and record.step != job.round.rescue.step:
         on_tier.failed.add(report.rank)
-        if record.is_futile(report.tier):
+        if writes.is_futile(job, record, report.tier):
             retention.drop(job, record, report.tier)
         cancellation.consider(job, record)
 

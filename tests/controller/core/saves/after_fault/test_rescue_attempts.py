@@ -52,6 +52,17 @@ def test_a_skipped_shard_is_written_by_the_rescue():
     assert job.resumed == (7, "local")
 
 
+def test_a_checkpoint_that_fails_while_the_survivors_offer_its_step_is_completed_instead_of_deleted():
+    job = start()
+    job.written(7, LOCAL, [0, 2])
+    job.fault("n1/0")
+    offer(job, *SURVIVORS, **BACKUP, saving=True)
+    fail(job, 7, ShardFailure.GIVEN_UP)
+    job.gone("n1/0")
+    assert job.pruned("n0", LOCAL) == []
+    assert (order_of(job).tiers, order_of(job).stand_ins, order_of(job).fills_gaps) == ((LOCAL,), ((1, 0),), True)
+
+
 @pytest.mark.parametrize("is_deleted", [True, False])
 def test_a_checkpoint_that_is_being_deleted_is_written_again_afterwards_or_elsewhere(is_deleted):
     job = start()
