@@ -55,7 +55,7 @@ class TrainingState(msgspec.Struct):
     rollbacks: tuple[Rollback, ...] = ()
     """The rollbacks that apply to this attempt, including its own from the first round on."""
     before_rollback: tuple[Rollback | None, tuple[Rollback, ...], Suspicions] | None = None
-    """The record's `pending`, `rollbacks`, and the evidence against checkpoints, before the latest `perdure rollback`."""
+    """The record's `pending`, `rollbacks` and `Saves.suspicions`, before the latest `perdure rollback`."""
     is_rollback_done: bool = False
     """Whether an earlier job has carried out the rollback that `ckpt_step` asks for."""
     first_attempt_id: int = 0
