@@ -326,9 +326,10 @@ def _to_avoid(job: JobState, component: Component, evidence: Evidence) -> list[s
         suspects = evidence.suspects.items()
         nodes = [node for node, suspect in suspects if suspect.has_sat_out and suspect.rounds == evidence.rounds]
         if not nodes and job.is_retry and component is Component.NETWORK:
-            return _recent_suspects(job, evidence)  # a requeue has not helped, so the spare may have its own bad path
+            # A requeue has not helped, so the spare may have its own bad path.
+            return _recent_suspects(job, component, evidence)
         return nodes
-    nodes = _suspects(job, evidence) or _recent_suspects(job, evidence)
+    nodes = _suspects(job, evidence) or _recent_suspects(job, component, evidence)
     # The training has continued once without such a node, so its neighbours need not be avoided.
     in_doubt = [node for node in nodes if job.was_in_doubt(node)]
     recurring = [node for node in nodes if evidence.suspects[node].rounds > 1]
@@ -339,9 +340,11 @@ def _to_avoid(job: JobState, component: Component, evidence: Evidence) -> list[s
     return in_doubt or degraded or recurring
 
 
-def _recent_suspects(job: JobState, evidence: Evidence) -> list[str]:
+def _recent_suspects(job: JobState, component: Component, evidence: Evidence) -> list[str]:
     """Return the ends of the one path that the latest rounds involve. Sit-outs make two bad paths look widespread."""
     nodes = sorted({node for mentioned in evidence.recent for node in mentioned if node in evidence.suspects})
     if len(evidence.recent) < RECENT_ROUNDS or len(job.round.ranks_on) <= AVOIDED_LIMIT:
         return []
+    if component is not Component.NETWORK and not set(nodes).issubset(evidence.recent[-1]):
+        return []  # only the ends of a path take turns, so the other node has had an outage that is over
     return nodes if len(nodes) == AVOIDED_LIMIT else []  # a lone reporter may be a healthy sender

@@ -666,3 +666,11 @@ def test_no_quarantine_remains_if_the_older_checkpoint_is_unreadable_too(retries
         fail(core, -1, "RestoreError", message=UNREADABLE)
     assert core.ending[0] == code
     assert not any(record.durable.quarantined for record in core.state.saves.records.values())
+
+
+@pytest.mark.parametrize(("last", "avoided"), [(["n2"], set()), (["n0", "n2"], {"n0", "n2"})])
+def test_a_node_whose_error_has_ended_with_an_outage_is_not_avoided(last, avoided):
+    core = Cluster(spares=0, num_in_job_restarts=5)
+    for reporters in (core.world, ["n0"], ["n0"], ["n0"], last, last):
+        core.fail_round(dict.fromkeys(reporters, STALE))
+    assert (core.ending[0], excluded(core)) == (ExitCode.REQUEUE, avoided)
