@@ -131,7 +131,8 @@ class AwaitsSave(msgspec.Struct, frozen=True, tag="awaits_save"):
     """The rank waits, with its training state, for the outcome of the checkpoint of `step`.
 
     again: The rank waits in a repeated `save` for a `SaveReply`. Otherwise it waits in `should_stop`, until its
-        tentative stop is confirmed or called off.
+        tentative stop is confirmed or called off. For a final stop of step 0, the rank sends this before it saves,
+        and does not wait.
     """
 
     round: int

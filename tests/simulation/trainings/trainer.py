@@ -419,6 +419,8 @@ class Trainer(SimRank):
         stops = self._stop_order is not None and step >= self._stop_order.step
         tiers, self._last_passed = self._tiers, step
         last = step == self.training.steps and not self.training.saves_after_loop
+        if stops and self._stop_order.step == 0 and not self._stop_order.tentative:
+            self.say(AwaitsSave(self.round, step))
         if stops or last or self._is_requested:
             self._save(tiers, last=last)
         elif due := due_tiers(step, settings.non_persistent_save_interval, settings.save_interval):

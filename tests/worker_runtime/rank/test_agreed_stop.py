@@ -12,6 +12,7 @@ import pytest
 
 from perdure.protocol.checkpoints import Resume, SaveId
 from perdure.protocol.messages.agent_rank import (
+    AwaitsSave,
     Enter,
     Entered,
     HoldSteps,
@@ -96,6 +97,7 @@ def test_a_rank_that_never_asked_has_passed_no_step() -> None:
         assert hold(rank) == -1
         rank.send(StopAt(0, 0))
         rank.process.send_signal(signal.SIGUSR2)
+        assert rank.expect(AwaitsSave).step == 0
         rank.expect(Returned)
         assert rank.finish()[:2] == (0, "True\n")
 
@@ -339,3 +341,16 @@ def test_only_a_call_beyond_those_of_an_ordinary_step_is_unusual() -> None:
         assert not stop.passes(2)
         assert not stop.ends_with(2)
     assert parked == [(1, False), (2, True)]
+
+
+@pytest.mark.parametrize(("stop_step", "tentative", "reported"), [(0, False, [21]), (0, True, []), (21, False, [])])
+def test_a_rank_reports_once_that_it_has_reached_a_final_stop_of_step_0(stop_step, tentative, reported) -> None:
+    stop = AgreedStop()
+    arrivals: list[int] = []
+    stop.waits = SimpleNamespace(report_arrival=arrivals.append)
+    stop.hold()
+    stop.settle(stop_step, tentative=tentative)
+    for _ in range(2):
+        assert not stop.passes(21)
+        assert stop.ends_with(21)
+    assert arrivals == reported

@@ -101,6 +101,9 @@ class StopWaits(Protocol):
     def park(self, repeat: int, *, is_unusual: bool) -> None:
         """Wait in the `repeat`-th repeated call of `should_stop`. `is_unusual`: ordinary steps have fewer calls."""
 
+    def report_arrival(self, step: int) -> None:
+        """Report that the trainer stops after `step`, without waiting."""
+
     def confirm(self, step: int) -> bool:
         """Wait after `step` for the outcome of a tentative stop. Return whether the stop takes place."""
         ...
@@ -249,6 +252,9 @@ class AgreedStop:
         stop_step = self.step
         if stop_step is None or step < stop_step:
             return False
+        # Step 0 means that no rank had checked for a stop, so the controller expects none to save, and waits briefly.
+        if waits is not None and stop_step == 0 and not self.left and not self.tentative:
+            waits.report_arrival(min(step, STEP_MAX))
         self.left = True
         return True
 

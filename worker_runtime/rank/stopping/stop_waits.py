@@ -37,6 +37,10 @@ class RoundStopWaits:
         self._calls = calls
         self._send = send
 
+    def report_arrival(self, step: int) -> None:
+        """Report that the trainer stops after `step`, so that the controller allows the time for its checkpoint."""
+        self._send(AwaitsSave(self._call.index, step))
+
     def confirm(self, step: int) -> bool:
         """Wait until the controller has confirmed a tentative stop or called it off. Return whether it takes place.
 

@@ -116,7 +116,8 @@ def _limit(job: JobState) -> str:
     """Format the ranks' time to stop and its setting: `termination_grace_time` if no rank checks whether to stop."""
     settings = job.settings
     grace_s = settings.termination_grace_time
-    if settings.lead_s == grace_s or (job.stop.step == 0 and not (job.stop.saves_last or job.stop.own_handlers)):
+    is_unchecked = job.stop.step == 0 and not _has_any_rank_arrived(job)
+    if settings.lead_s == grace_s or (is_unchecked and not (job.stop.saves_last or job.stop.own_handlers)):
         return f"{grace_s:g} s (termination_grace_time)"
     if job.stop.is_extended:
         return f"{job.stop.until - job.stop.began:.0f} s (preempt_time={settings.preempt_time:g}, extended to save)"
@@ -197,6 +198,9 @@ def agree(job: JobState) -> bool:
     if job.is_due(Timer.GRACE):
         stop.last_saves = _unfinished_steps(job)
         # The timer fires early if no rank checks whether to stop. Checkpoints in progress still get the full time.
+        if job.now < stop.until and _has_any_rank_arrived(job):
+            job.arm(Timer.GRACE, stop.until - job.now)
+            return False
         if job.now < stop.until and _is_saving(job):
             job.arm(Timer.GRACE, stop.until - job.now)
             _await_last_save(job)
@@ -206,6 +210,12 @@ def agree(job: JobState) -> bool:
     if stop.saves_last and not _is_saving(job):
         return end(job)
     return False
+
+
+def _has_any_rank_arrived(job: JobState) -> bool:
+    """Whether a rank has reached a stop of step 0. Its writer process reports the checkpoint only later."""
+    states = (record.state for record in job.round.assignments.values())
+    return any(state.round == job.round.index and state.awaits_stop >= 0 for state in states)
 
 
 def _await_last_save(job: JobState) -> None:

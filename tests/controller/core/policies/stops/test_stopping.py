@@ -59,6 +59,15 @@ def test_ranks_that_have_passed_no_step_leave_after_their_first() -> None:
     assert core.logged("stop_step") == [Mentions("no rank", "5 s (termination_grace_time)")]
 
 
+def test_a_rank_that_reaches_its_first_stop_check_in_time_gets_the_full_time_to_save() -> None:
+    core = held(-1, -1, -1)
+    core.report("n0/0", awaits_stop=21)
+    while core.phase is JobPhase.RUNNING:
+        core.wait()
+    assert core.now == pytest.approx(LEAD_S, abs=0.1)
+    assert core.logged("stop_late") == [Mentions("18 s (preempt_time=20)")]
+
+
 def test_the_job_exits_with_the_requests_code_after_all_processes() -> None:
     core = held(3, 4, 4)
     leave(core)
