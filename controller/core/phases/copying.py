@@ -14,8 +14,8 @@ Rules:
 4. An ending job first lets its writer processes finish, also those of dead ranks. The agents then stop their ranks, and
    stay until no newer step is left to copy, `save` has refused a copy, or the deadline of a stop has passed. A second
    signal ends that wait.
-5. An agent that has just joined may list shards of a better checkpoint, on either tier. An ending job waits for that
-   list, but leaves at least half of a stop's time for the copy.
+5. An agent that has just joined, or has yet to reconnect, may list shards of a better checkpoint on either tier. An
+   ending job waits for that list, but leaves at least half of a stop's time for the copy.
 """
 
 from ....protocol.checkpoints import Tier
@@ -48,7 +48,7 @@ LONGEST_PAUSE_S = 160.0
 """The pause after a failed copy doubles between these bounds."""
 
 INVENTORY_S = 10.0
-"""How long an ending job waits for a new agent to list its shards."""
+"""How long an ending job waits for an agent to list its shards."""
 
 
 def is_needed(job: JobState) -> bool:
@@ -68,7 +68,7 @@ def advance(job: JobState) -> bool:
     elif is_ending and job.stop.request is None and write_policy.carry_last_writes(job):
         return True
     if copy.phase is CopyPhase.LISTING:
-        return _await_inventories(job)
+        return _await_lists(job)
     if copy.is_active:
         return _supervise(job)
     if is_ending:
@@ -190,22 +190,23 @@ def _begin_final_copy(job: JobState) -> bool:
 
 
 def _may_learn_of_better(job: JobState) -> bool:
-    """Whether a missing inventory may give the ending job a newer step to copy, or change its exit code."""
-    if job.copy.refusal is not None or not job.awaits_inventory:
+    """Whether a missing agent or inventory may give the ending job a newer step to copy, or change its exit code."""
+    if job.copy.refusal is not None or job.copy.is_listing_overdue:
         return False
-    if job.code == ExitCode.COMPLETED and last_step.may_be_unreported(job):
+    if last_step.may_be_unreported(job) and copy_choice.choose(job) is None:
         return True
+    if not job.awaits_inventory:
+        return False
     newest = next(iter(copy_choice.candidates(job)), None)
     return newest is not None and not newest.local_is_good(job.daemons.remaining)
 
 
-def _await_inventories(job: JobState) -> bool:
+def _await_lists(job: JobState) -> bool:
     copy = job.copy
     until = copy.began + INVENTORY_S
     if job.stop.request is not None:
         until = min(until, (copy.began + stop_deadline.of_final_copy(job, None)) / 2)
-    if job.now >= until:
-        job.saves.late_agents.update(job.roster.without_inventory)
+    copy.is_listing_overdue = job.now >= until
     if _may_learn_of_better(job):
         _wait_until(job, until)
         return False

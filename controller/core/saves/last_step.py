@@ -29,7 +29,11 @@ def checked_end(job: JobState, reason: str) -> tuple[int, str]:
 
 
 def may_be_unreported(job: JobState) -> bool:
-    """Whether a missing inventory may list shards whose reports were lost with their agent."""
+    """Whether an agent may yet report shards: after it has reconnected, or in place of a lost agent."""
+    if job.settings.save is None or not job.round.assignments:
+        return False
+    if job.awaits_reconnection:
+        return True
     return job.awaits_inventory and any(record.agent.lost for record in job.round.assignments.values())
 
 

@@ -149,10 +149,10 @@ def _first_step(round: TrueRound) -> int:
     return round.resume.step if round.resume else 0
 
 
-def _has_other_training_lost_node(first: Attempt, last: Attempt) -> bool:
-    """Whether a node has failed between two attempts, which empties the local tier of every training."""
-    others = (attempt for training in last.others for attempt in training.attempts)
-    return any(each.nodes_lost_since(0.0) for each in others if first.started_at < each.started_at < last.started_at)
+def _has_other_training_lost_node(first: Attempt) -> bool:
+    """Whether a node has failed in another training's job after `first`. That empties the node's whole local tier."""
+    others = (attempt for training in first.training.attempts[-1].others for attempt in training.attempts)
+    return any(each.nodes_lost_since(0.0) for each in others if each.started_at > first.started_at)
 
 
 def _has_cause(reason: LossReason, since: list[tuple[Attempt, TrueRound]], lost: list[Checkpoint]) -> bool:
@@ -161,7 +161,7 @@ def _has_cause(reason: LossReason, since: list[tuple[Attempt, TrueRound]], lost:
     has_script_fault = any(round.faults or round.was_unreadable for _, round in since)
     has_second_fault = sum(round.disturbances for _, round in since) > 1
     has_lost_node = any(attempt.nodes_lost_since(round.began_at) for attempt, round in since)
-    has_lost_node = has_lost_node or _has_other_training_lost_node(since[0][0], since[-1][0])
+    has_lost_node = has_lost_node or _has_other_training_lost_node(since[0][0])
     has_lost_writer = any(each.save in attempt.died_with_writer for attempt in attempts for each in lost)
     was_refused = any(each.was_refused for each in lost)
     is_slow = any(attempt.slow_write_s is not None for attempt in attempts)

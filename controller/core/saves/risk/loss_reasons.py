@@ -71,7 +71,8 @@ def of_round(job: JobState, setback: Setback, sources: Sequence[WorkAtRisk]) -> 
         return _FURTHER_NODE
     if round.times.quiesced is None or not round.faults.reports:
         return _CUT_SHORT
-    if explanation := _unfinished_write(job, setback):
+    explanation = _unfinished_write(job, setback)
+    if explanation is not None and not _has_only_lost_replicas(job, setback, sources):
         return explanation
     if sources[0].source is not Source.RESCUE:
         return _stale_checkpoint(job, setback, sources[0])
@@ -137,6 +138,15 @@ def _unfinished_write(job: JobState, setback: Setback) -> Explanation | None:
         tier = min(tier.value for tier in job.speeds.failing)
         return Explanation(LossReason.FAILING_STORAGE, f"the {tier} tier is failing")
     return None
+
+
+def _has_only_lost_replicas(job: JobState, setback: Setback, sources: Sequence[WorkAtRisk]) -> bool:
+    """Whether several faults have prevented a rescue, and the job has kept all that it had stated without one."""
+    if sources[0].source is not Source.RESCUE or sources[1].steps is None:
+        return False
+    if setback.finished_step - setback.kept_step > sources[1].steps or job.speeds.forgone.round >= setback.round:
+        return False
+    return _missing_rescue(job, lost_nodes(job, job.round)).reason is LossReason.SECOND_FAULT
 
 
 def _missing_rescue(job: JobState, nodes: set[str]) -> Explanation:

@@ -238,6 +238,16 @@ def test_an_agent_that_misses_a_failover_leaves_a_stop_time_to_copy_an_older_ste
     assert copies(job, "n0") == [(18, 0), (18, 1)]
 
 
+def test_a_stop_during_a_failover_copies_a_checkpoint_that_the_agents_report_afterwards():
+    job = SavingHarness((1, 1), BOTH)
+    job.arrive()
+    job.do(Opened("job", 1, 2, 2, job.settings))
+    job.stop()
+    job.attach()
+    job.only_local(5)
+    assert (job.phase, copies(job, "n0")) == (JobPhase.STOPPING, [(5, 0)])
+
+
 def replace_agent(job, agent):
     """Let a new process take the agent's name. It has not sent its inventory yet."""
     job.link_lost(agent)

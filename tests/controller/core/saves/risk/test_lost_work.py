@@ -107,6 +107,15 @@ def test_the_death_of_a_dead_ranks_writer_is_a_second_fault():
     assert losses(core) == [(50, 3, "second_fault")]
 
 
+def test_a_failing_tier_does_not_explain_the_loss_of_all_replicas():
+    core = training(Protection(ReplicaReach.OTHER_NODE), respawn=True)
+    core.state.speeds.failing[Tier.LOCAL] = core.save(150)
+    core.fault("n0/0", step=210)
+    core.fault("n1/0", step=210)
+    core.settle()
+    assert losses(core) == [(10, 0, "second_fault")]
+
+
 def test_a_failed_check_makes_the_state_suspect():
     core = training()
     core.again(error="ValuesDiffer", step=250)
