@@ -241,10 +241,11 @@ def test_an_agent_that_misses_a_failover_leaves_a_stop_time_to_copy_an_older_ste
 def test_a_stop_during_a_failover_copies_a_checkpoint_that_the_agents_report_afterwards():
     job = SavingHarness((1, 1), BOTH)
     job.arrive()
+    job.fault("n0/0", error="SyntaxError")
     job.do(Opened("job", 1, 2, 2, job.settings))
     job.stop()
-    job.attach()
-    job.only_local(5)
+    for rank, (agent, node) in enumerate(job.nodes.items()):
+        job.do(Attached(job.hello(agent, saves=(job.save_report(job.save(5), SaveEvent.WRITTEN, LOCAL, rank, node),))))
     assert (job.phase, copies(job, "n0")) == (JobPhase.STOPPING, [(5, 0)])
 
 
