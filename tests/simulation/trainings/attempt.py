@@ -255,7 +255,8 @@ class Attempt(World):
         round.branch = self.training.branch - round.is_abandoned
         if not round.is_abandoned:
             rules.check_resume(self, round)
-        if not round.is_abandoned and resume is not None and resume.branch < round.branch:
+        is_fallback = bool(self.rounds) and round.step < self.training.base_step  # that abandons no checkpoint
+        if not round.is_abandoned and resume is not None and resume.branch < round.branch and not is_fallback:
             self.training.base_step = resume.step  # a later job may ignore a rollback that has failed
         for checkpoint in self.training.disks.checkpoints.values():
             if self.training.owns(checkpoint) and checkpoint.step > round.step and not round.is_abandoned:
