@@ -58,7 +58,9 @@ def on_request(job: JobState, event: StopAsked) -> None:
         stop_deadline.begin(job, lead_s(job))
         if job.phase is JobPhase.PLANNING:
             write_policy.carry_last_writes(job)
-        if job.phase in IN_THE_FUNCTION and job.round.times.entered is not None:
+        # Ranks may have entered the round, and trained, while their agents could not report that.
+        may_have_entered = job.round.times.entered is not None or job.awaits_reconnection
+        if job.phase in IN_THE_FUNCTION and may_have_entered:
             _begin(job)
         elif job.phase is JobPhase.ABORTING and can_save_after_fault(job):
             start_deadline(job)

@@ -397,3 +397,15 @@ def test_a_stop_that_moves_to_a_later_step_warns_only_of_lost_steps(reached: int
         core.report(slot, step=reached)
         core.gone(slot, 75)
     assert [said.level for said in core.commands if isinstance(said, Log) and said.event == "stopped"] == [level]
+
+
+def test_a_stop_during_a_failover_lets_ranks_save_whose_entry_the_journal_lacks() -> None:
+    core = CoreHarness((1,), SETTINGS)
+    core.attach()
+    core.gate(*core.states)
+    core.do(Opened("job", 1, 2, 1, SETTINGS))
+    core.stop()
+    core.attach()
+    core.enter(*core.seats)
+    core.passed("n0/0", 7)
+    assert (core.phase, core.order("n0").stop_step) == (JobPhase.RUNNING, 8)
