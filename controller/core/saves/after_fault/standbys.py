@@ -15,6 +15,7 @@ from .. import retention, safety
 from ..risk import standby_history
 from ..tiers import untracked
 from ..trust import trust
+from . import writes
 
 
 def on_cost(job: JobState, cost: StandbyCost) -> None:
@@ -95,6 +96,10 @@ def is_unwanted(job: JobState, save: SaveId, tier: Tier) -> bool:
     # Its commit would displace the quarantined one, which the job needs again if the same failure has recurred.
     if tier is Tier.DURABLE and _is_quarantined(job, save.step):
         return True
+    # Once it is written, it costs nothing more, and a later step that is still being written may yet fail.
+    if tier is Tier.LOCAL and len(writes.written_ranks(job, (save, tier))) == job.round.size:
+        later = (record for record in safety.on_branch(job, job.round_function) if record.step > save.step)
+        return any(record.is_usable(job.daemons.reachable()) for record in later)
     return safety.usable_step(job, durable=tier is Tier.DURABLE) > save.step
 
 

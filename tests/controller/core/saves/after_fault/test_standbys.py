@@ -342,3 +342,20 @@ def test_a_stop_does_not_wait_for_a_shard_that_went_with_a_replaced_agent():
     job.processes["n1"] += 100
     job.attach("n1")
     assert job.phase is JobPhase.STOPPING
+
+
+def test_a_written_standby_stays_until_the_later_one_is_written_too():
+    job = SavingHarness((1,)).open()
+
+    def report_local(step, event, **fields):
+        job.report_saves("n0", job.save_report(job.save(step, 0), event, LOCAL, 0, "host0", is_standby=True, **fields))
+
+    for step in (26, 27):
+        report_local(step, SaveEvent.PROGRESS, staged=StagedShard("writer"), nbytes=0, seconds=0.0)
+    job.gone("n0/0")
+    assert job.state.saves.carried_saves == (job.save(27),)
+    report_local(26, SaveEvent.WRITTEN)
+    report_local(27, SaveEvent.FAILED, failure=ShardFailure.GIVEN_UP)
+    job.respawn("n0/0")
+    job.settle()
+    assert job.resumed == (26, "local")
