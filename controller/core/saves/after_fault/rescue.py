@@ -247,7 +247,7 @@ def _preferred_tiers(job: JobState, save: SaveId, *, prefers_durable: bool) -> l
     if prefers_durable:
         tiers.reverse()
     avoided = set(job.speeds.failing)
-    if _has_lost_shards(job, save):
+    if has_lost_shards(job, save):
         avoided.add(Tier.LOCAL)
     # Even a failing durable tier is a better chance than a local one that may be gone.
     if costs.is_leaving_nodes(job):
@@ -256,7 +256,7 @@ def _preferred_tiers(job: JobState, save: SaveId, *, prefers_durable: bool) -> l
     return tiers
 
 
-def _has_lost_shards(job: JobState, save: SaveId) -> bool:
+def has_lost_shards(job: JobState, save: SaveId) -> bool:
     """Whether a node has left with local shards of `save`. If it returns, they would conflict with their rewrites."""
     record = job.saves.records.get(save)
     if record is None or record.local.dropped:

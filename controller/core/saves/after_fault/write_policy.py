@@ -212,9 +212,11 @@ def check_rescue(job: JobState) -> None:
             # Retention was suspended until the health checks had passed.
             if on_tier.complete:
                 retention.drop_superseded(job, tier)
-        if any(on_tier.complete or on_tier.is_carried for on_tier in record.on.values()):
+        # A node may have left with a shard of a complete local checkpoint.
+        is_local_whole = record.local.complete and not rescue.has_lost_shards(job, record.save)
+        if is_local_whole or record.durable.complete or any(on_tier.is_carried for on_tier in record.on.values()):
             return
-        written = record.on[order.tiers[0]].digests
+        written = writes.written_ranks(job, (record.save, order.tiers[0]))
         missing = [rank for rank in missing if rank not in written]
     _log_no_rescue(job, order.step, f"the shards of {wording.ranks(missing)} were not written")
 

@@ -131,3 +131,15 @@ def test_a_later_job_accepts_both_versions_of_a_shard_that_was_written_again():
     job.stock["n1"] = [shard(rank=rank, node="host1", digest=b"new") for rank in (0, 1)]
     job.open()
     assert (job.resumed, job.pruned("n1", LOCAL)) == ((7, "local"), [])
+
+
+def test_a_rescue_that_cannot_replace_a_lost_local_shard_is_logged_as_failed():
+    job = start()
+    job.only_local(7)
+    job.link_lost("n1")
+    job.wait()
+    for attempt in range(3):
+        offer(job, *SURVIVORS, **BACKUP, saving=True, attempt=attempt)
+    assert (len(job.logged("rescue")), order_of(job).tiers) == (2, ())
+    leave(job)
+    assert job.logged("no_rescue")[0].startswith("step 7 is not saved at the fault: the shards of")
