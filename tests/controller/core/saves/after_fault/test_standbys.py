@@ -15,7 +15,7 @@ from perdure.protocol.reports.node_health import HealthFinding, Problem
 from perdure.protocol.reports.standby import StandbyCost
 
 from ...harness import RANK, last_line
-from ...harness_with_saves import DURABLE, LOCAL, SavingHarness
+from ...harness_with_saves import BOTH, DURABLE, LOCAL, SavingHarness
 from .rescues import leave, offer
 
 XID = HealthFinding(Problem.BROKEN_GPU, "GPU 0 had Xid 79", 0)
@@ -345,7 +345,7 @@ def test_a_stop_does_not_wait_for_a_shard_that_went_with_a_replaced_agent():
 
 
 def test_a_written_standby_stays_until_the_later_one_is_written_too():
-    job = SavingHarness((1,)).open()
+    job = SavingHarness((1,), replace(BOTH, respawn=True)).open()
 
     def report_local(step, event, **fields):
         job.report_saves("n0", job.save_report(job.save(step, 0), event, LOCAL, 0, "host0", is_standby=True, **fields))
@@ -357,5 +357,4 @@ def test_a_written_standby_stays_until_the_later_one_is_written_too():
     report_local(26, SaveEvent.WRITTEN)
     report_local(27, SaveEvent.FAILED, failure=ShardFailure.GIVEN_UP)
     job.respawn("n0/0")
-    job.settle()
     assert job.resumed == (26, "local")
