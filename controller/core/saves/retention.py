@@ -1,8 +1,9 @@
 """Decides which checkpoints to delete: superseded ones, those that can never complete, and those that reappear.
 
 The newest usable checkpoints are kept, by age rather than by step. A bad checkpoint never counts as one of them, and
-the last usable one is always kept. The checkpoint that the current round resumed from is kept until the round has saved
-one itself, because a rank may still be reading it. If model replicas are compared, the fallback for the next mismatch
+the last usable one is always kept, like the durable one that a later attempt would resume from. The checkpoint that
+the current round resumed from is kept until the round has saved one itself, because a rank may still be reading it.
+If model replicas are compared, the fallback for the next mismatch
 is also kept (`certification.py`). On the durable tier these rules apply to each resilient function separately, because
 a resubmitted job runs through all of them.
 
@@ -32,7 +33,7 @@ from ....protocol.checkpoints import SaveId, SaveReport, Tier
 from ..state.job_state import JobState
 from ..state.phase import ENDING, IN_THE_FUNCTION
 from ..state.saves import Age, CheckpointRecord, OnTier, TierState
-from . import orders
+from . import orders, safety
 from .ownership import inherited
 from .resume import partial_checkpoints
 from .tiers import shard_replication, tight_tier
@@ -227,7 +228,10 @@ def _durable_surplus(job: JobState) -> list[CheckpointRecord]:
     for function in {record.function for record in present}:
         own = [record for record in present if record.function == function]
         last_good = divergence.last_good(job, function, Tier.DURABLE)
-        surplus += [record for record in _surplus_of_function(job, own) if record is not last_good]
+        # A younger checkpoint has a lower step if a fallback has written it.
+        highest = next((record for record in safety.on_branch(job, function) if record.durable_is_good), None)
+        superseded = _surplus_of_function(job, own)
+        surplus += [record for record in superseded if record is not last_good and record is not highest]
     return surplus
 
 

@@ -170,6 +170,8 @@ REGRESSIONS = {
     18_100_235: "a node is lost during another training's job",
     730_226: "all replicas are lost, long after the local tier has failed",
     16_300_144: "a fallback from the base of a rollback is refuted",
+    8_230_047: "an earlier attempt's fallback has committed a lower step, and `save` fails",
+    18_350_156: "an earlier attempt's fallback has committed a lower step, with most_recent_k=1",
     1_500_000_042: "a job that stored no identity has left only local checkpoints",
     1_690_833_470: "a stop is repeated during a rescue",
     2_683_899_824: "one crash in new processes, and another only in reused ones",

@@ -3,6 +3,7 @@
 import msgspec
 import pytest
 
+from perdure.controller.core.saves import retention
 from perdure.controller.core.state.events import Attached
 from perdure.protocol.checkpoints import SaveEvent, SaveId
 from perdure.protocol.exit_codes import ExitCode
@@ -100,6 +101,17 @@ def test_retention_orders_by_age_not_by_step() -> None:
     core.open()
     core.published(60)
     assert core.pruned("n0", DURABLE) == [50, 500]
+
+
+def test_the_highest_usable_step_outlasts_the_younger_checkpoint_of_a_fallback() -> None:
+    core = keeping(1)
+    core.stock["n0"] = [core.found(0, save=SaveId(130, 1, 0)), core.found(0, save=SaveId(120, 1, 4))]
+    core.open()
+    core.written(140, LOCAL)
+    retention.drop_superseded(core.state, DURABLE)
+    assert 130 not in core.pruned("n0", DURABLE)
+    core.published(150)
+    assert sorted(core.pruned("n0", DURABLE)) == [120, 130]
 
 
 def test_a_failed_checkpoint_is_deleted_when_a_newer_one_is_committed() -> None:
