@@ -239,8 +239,7 @@ def test_an_agent_that_misses_a_failover_leaves_a_stop_time_to_copy_an_older_ste
 
 
 def test_a_stop_during_a_failover_copies_a_checkpoint_that_the_agents_report_afterwards():
-    job = SavingHarness((1, 1), BOTH)
-    job.arrive()
+    job = SavingHarness((1, 1), BOTH).open()
     job.fault("n0/0", error="SyntaxError")
     job.do(Opened("job", 1, 2, 2, job.settings))
     job.stop()

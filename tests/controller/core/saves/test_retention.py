@@ -109,7 +109,7 @@ def test_the_highest_usable_step_outlasts_the_younger_checkpoint_of_a_fallback()
     core.open()
     core.written(140, LOCAL)
     retention.drop_superseded(core.state, DURABLE)
-    assert 130 not in core.pruned("n0", DURABLE)
+    assert core.state.saves.durable_prunes == {}
     core.published(150)
     assert sorted(core.pruned("n0", DURABLE)) == [120, 130]
 
