@@ -389,5 +389,3 @@ def on_failover(job: JobState) -> None:
     """Restart the copy's deadlines, which are on the previous controller's clock."""
     _restart_clock(job)
     job.copy.has_outlasted_controller = True
-    if job.phase is JobPhase.STOPPING and job.copy.is_active and job.stop.request is not None:
-        stop_deadline.begin(job, job.settings.lead_s)

@@ -10,7 +10,7 @@ from ..policies.nodes import early_loss
 from ..policies.processes import process_replacement
 from ..policies.requests import chaos, operator_settings, script_requests
 from ..policies.retries import overwrite_guard
-from ..policies.stops import stop_cause, stopping
+from ..policies.stops import stop_cause, stop_deadline, stopping
 from ..saves.after_fault import write_policy
 from ..saves.risk import standby_history
 from ..saves.tiers import shard_replication
@@ -44,6 +44,7 @@ def on_opened(job: JobState, event: Opened) -> None:
     job.links.clear()
     job.diagnoses.awaited_directories.clear()  # the previous controller's reads have ended with it
     job.chaos.runs_since = None  # the old value is on the previous controller's clock
+    former_began = job.began
     _translate_start(job, event.wall, first=first)
     if first:
         job.attempt_id = int(event.wall)
@@ -78,6 +79,7 @@ def on_opened(job: JobState, event: Opened) -> None:
         job.round.times.runs_since = job.now  # the old value is on the previous controller's clock
     job.sent.clear()  # the previous controller's directives may not have arrived
     job.touch_all()
+    stop_deadline.on_failover(job, job.began - former_began)
     _restart_timers(job)
     if job.stop.awaits_cause:
         stop_cause.ask(job)
@@ -151,7 +153,8 @@ def _restart_timers(job: JobState) -> None:
     if not job.has_dismissed_agents and job.roster.away:
         links.await_agents(job)
         if job.phase is JobPhase.STOPPING and job.stop.request is not None:
-            links.limit_wait(job, settings.lead_s / 2)  # the other half is for a copy without the missing agents
+            # The other half is for a copy without the missing agents.
+            links.limit_wait(job, min(settings.lead_s, stop_deadline.remaining_s(job)) / 2)
     if job.phase is JobPhase.RUNNING and job.round.times.entered is None:
         entry_s, _ = job.script.entry_timeout(settings)
         job.arm(Timer.ENTRY, entry_s)
@@ -175,7 +178,7 @@ def _restart_timers(job: JobState) -> None:
             process_replacement.await_new_processes(job)
     is_saving = job.stop.request is not None and (job.phase is JobPhase.ABORTING or bool(job.saves.carried))
     if is_saving or (job.stop.holds and job.phase in (*IN_THE_FUNCTION, JobPhase.RELEASED)):
-        stopping.start_deadline(job)
+        stopping.resume_deadline(job)
     if job.saves.deferred_shards:
         shard_replication.pause(job)
     for record in job.round.checkpoints.awaited.values():

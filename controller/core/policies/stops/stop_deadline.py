@@ -7,7 +7,8 @@ Rules:
    requeue may use the time up to a known end in any case, because `preempt_time` is then an estimate of that end.
 4. After a scheduler's warning without a known end, `preempt_time` is a total, because a killed job is not requeued.
 5. Older periodic checkpoints are cancelled if the last one can meet the deadline only without them.
-6. A wait for unreachable agents pauses the deadline, within the limits of rules 2 to 4.
+6. A wait for unreachable agents pauses the deadline, within the limits of rules 2 to 4. Within the same limits, a
+   failover leaves a stop at least its usual time, because the new controller has yet to see the checkpoints advance.
 """
 
 from math import inf
@@ -95,6 +96,25 @@ def limit_pause(job: JobState) -> None:
     job.timers[timer] = min(job.timers[timer], _latest(job))
     if timer is Timer.GRACE and not job.awaits_reconnection:
         job.stop.until = max(job.stop.until, job.timers[timer])
+
+
+def on_failover(job: JobState, shift_s: float) -> None:
+    """Apply rule 6 to a new controller, whose clock is `shift_s` ahead of its predecessor's."""
+    stop = job.stop
+    if job.ends_at is not None:
+        job.ends_at += shift_s
+    if stop.request is None:
+        return
+    stop.began += shift_s
+    stop.advanced_at = None
+    stop.advancing = set()
+    wanted = max(stop.until + shift_s, job.now + job.settings.lead_s)
+    stop.until = min(wanted, _latest(job))
+
+
+def remaining_s(job: JobState) -> float:
+    """Return the time until the stop's current deadline."""
+    return max(job.stop.until - job.now, 0.0)
 
 
 def of_final_copy(job: JobState, advanced_at: float | None) -> float:

@@ -145,7 +145,7 @@ def end(job: JobState) -> bool:
         code, reason = last_step.checked_end(job, reason)
     ended = job.end(code, reason, level="error" if code == ExitCode.NOT_STORED else ASKED)
     if ended and job.saves.carried:
-        job.arm(Timer.STOP, max(job.stop.until - job.now, 0.0))
+        job.arm(Timer.STOP, stop_deadline.remaining_s(job))
     elif ended and is_storing:
         job.arm(Timer.STOP, max(lead_s(job), job.settings.termination_grace_time + STOP_GRACE_S))
     return ended
@@ -226,8 +226,19 @@ def _await_last_save(job: JobState) -> None:
 
 
 def start_deadline(job: JobState) -> None:
-    """Start the deadline of an orderly stop, or restart it after a failover."""
-    limit = stop_deadline.begin(job, lead_s(job))
+    """Start the deadline of an orderly stop."""
+    _arm_timers(job, stop_deadline.begin(job, lead_s(job)))
+
+
+def resume_deadline(job: JobState) -> None:
+    """Set the timers of an orderly stop after a failover. A planned restart gets its whole time again."""
+    if job.stop.request is None:
+        start_deadline(job)
+    else:
+        _arm_timers(job, stop_deadline.remaining_s(job))
+
+
+def _arm_timers(job: JobState, limit: float) -> None:
     job.arm(stop_deadline.timer_of(job), limit)
     if job.stop.request is not None and job.phase is JobPhase.RUNNING and may_rescue(job):
         job.arm(Timer.RESCUE, stop_deadline.interrupt_after_s(job, limit))
@@ -251,7 +262,7 @@ def _set_stop_step(job: JobState) -> None:
             grace_s = job.settings.termination_grace_time
             text = f"{text}, within {grace_s:g} s (termination_grace_time)"
             timer = Timer.RESCUE if Timer.RESCUE in job.timers else Timer.GRACE
-            job.arm(timer, min(grace_s, max(stop.until - job.now, 0.0)))
+            job.arm(timer, min(grace_s, stop_deadline.remaining_s(job)))
     stop_cause.log_step(job, StopStepEvent(text, step=stop.step))
     job.touch_all()
 

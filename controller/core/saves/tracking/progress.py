@@ -134,6 +134,6 @@ def on_failover(job: JobState) -> None:
     """Discard the times that are on the previous controller's clock."""
     transfers = job.round.transfers
     transfers.advanced_at = transfers.review_at = job.stop.review_at = job.now
-    transfers.last_call = transfers.awaited = job.ends_at = None
+    transfers.last_call = transfers.awaited = None
     transfers.has_failed_over = True
     transfers.replication = None

@@ -269,3 +269,18 @@ def test_the_exit_code_waits_for_shards_whose_reports_were_lost_with_their_agent
     if is_written:
         job.report_saves("n0", job.save_report(save, SaveEvent.COMMITTED, DURABLE))
     assert finish(job).code == (0 if is_written else ExitCode.NOT_STORED)
+
+
+def test_a_failover_gives_the_final_copy_no_more_than_the_preempt_time_that_the_user_has_set():
+    job = replicated(preempt_time=20)
+    job.only_local(19)
+    job.stop()
+    began = job.now
+    job.fault("n0/0")
+    job.do(Tick(), 12.0)
+    job.do(Opened("job", 1, 2, 2, job.settings))
+    job.attach()
+    assert copies(job, "n1") == [(19, 1)]
+    while job.state.copy.is_active:
+        job.wait()
+    assert 18 <= job.now - began <= 20

@@ -7,7 +7,7 @@ import pytest
 
 from perdure.controller.core.job import Job
 from perdure.controller.core.state.commands import Log
-from perdure.controller.core.state.events import Attached, Opened, StopAsked
+from perdure.controller.core.state.events import AllocationEnds, Attached, Opened, StopAsked, Tick
 from perdure.controller.core.state.phase import JobPhase
 from perdure.protocol.checkpoints import SaveEvent, Tier
 from perdure.protocol.faults import FaultKind
@@ -230,6 +230,46 @@ def test_a_stop_survives_a_failover(answers: tuple[int, ...]) -> None:
     assert core.ending == (143, "SIGTERM")
     again = Job()
     assert [msgspec.msgpack.encode(again.on(event, now)) for now, event in core.journal] == core.answers
+
+
+def seconds_to_stop_with_failovers(core: CoreHarness, request: StopAsked, clock_step_s: float, count: int) -> float:
+    """Return how long ranks that never stop may run, if the controller is replaced `count` times, every 4 s."""
+    core.do(request)
+    began = core.now
+    skew_s = 0.0
+    for incarnation in range(2, 2 + count):
+        core.do(Tick(), 3.0)
+        skew_s += clock_step_s
+        core.now += 1.0 + clock_step_s
+        core.do(Opened("job", 1, incarnation, 2, core.settings, wall=core.now - skew_s))
+        core.attach()
+    while core.phase is JobPhase.RUNNING:
+        core.wait()
+    return core.now - skew_s - began
+
+
+@pytest.mark.parametrize("clock_step_s", [0.0, 5000.0, -5000.0])
+@pytest.mark.parametrize(
+    ("settings", "request_", "expected_s"),
+    [
+        (SETTINGS, StopAsked(143, "SIGTERM"), LEAD_S),
+        (RANK, StopAsked(75, "SIGUSR1", at=0.0), RANK.lead_s),
+        (RANK, StopAsked(143, "perdure stop"), 12.0 + RANK.lead_s),
+    ],
+)
+def test_failovers_move_only_a_deadline_that_neither_the_user_nor_the_scheduler_has_fixed(
+    settings: Settings, request_: StopAsked, expected_s: float, clock_step_s: float
+) -> None:
+    core = CoreHarness((1, 1), settings).form()
+    assert seconds_to_stop_with_failovers(core, request_, clock_step_s, 3) == pytest.approx(expected_s, abs=0.1)
+
+
+@pytest.mark.parametrize("clock_step_s", [0.0, 5000.0, -5000.0])
+def test_a_requeue_keeps_the_known_end_of_its_allocation_across_failovers(clock_step_s: float) -> None:
+    core = CoreHarness((1, 1), SETTINGS).form()
+    core.do(AllocationEnds(40.0))
+    seconds = seconds_to_stop_with_failovers(core, StopAsked(75, "SIGUSR1", at=0.0), clock_step_s, 7)
+    assert seconds == pytest.approx(40.0 - (SETTINGS.preempt_time - LEAD_S), abs=0.1)
 
 
 def test_a_duplicate_is_recognised_by_its_arrival_time_but_not_across_controllers() -> None:
