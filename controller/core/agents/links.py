@@ -204,10 +204,10 @@ def expect_no_return(job: JobState, node: str) -> None:
             job.links[agent.name] = job.now + RETURN_S
 
 
-def limit_wait(job: JobState, grace_s: float) -> None:
+def limit_wait(job: JobState, grace_s: float, *, least_s: float = RETURN_S) -> None:
     """Limit the wait for disconnected agents to `grace_s`, because the job is about to end."""
     if job.awaits_reconnection:
-        job.timers[Timer.ATTACH] = min(job.timers[Timer.ATTACH], job.now + max(grace_s, RETURN_S))
+        job.timers[Timer.ATTACH] = min(job.timers[Timer.ATTACH], job.now + max(grace_s, least_s))
 
 
 def _give_up(job: JobState, agent: AgentRecord, why: str, timeout: ExpiredTimeout | None = None) -> None:

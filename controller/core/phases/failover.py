@@ -26,6 +26,9 @@ from . import copying, ending, planning, running
 AGE_TICK_S = 10.0
 """With `exit_duration_in_mins`, the journal gets an event at this interval, from which a successor learns the age."""
 
+RECONNECT_S = 1.0
+"""How long an agent usually takes to find a new controller."""
+
 
 def on_opened(job: JobState, event: Opened) -> None:
     """Initialise the job, or after a failover restart its timers and wait for the agents to reconnect."""
@@ -154,7 +157,7 @@ def _restart_timers(job: JobState) -> None:
         links.await_agents(job)
         if job.phase is JobPhase.STOPPING and job.stop.request is not None:
             # The other half is for a copy without the missing agents.
-            links.limit_wait(job, min(settings.lead_s, stop_deadline.remaining_s(job)) / 2)
+            links.limit_wait(job, min(settings.lead_s, stop_deadline.remaining_s(job)) / 2, least_s=RECONNECT_S)
     if job.phase is JobPhase.RUNNING and job.round.times.entered is None:
         entry_s, _ = job.script.entry_timeout(settings)
         job.arm(Timer.ENTRY, entry_s)
