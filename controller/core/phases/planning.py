@@ -170,6 +170,7 @@ def _choose_checkpoint(job: JobState, index: int, assignments: dict[int, SlotRec
     is_first = index == 0
     plan = None
     if job.keeps_saves:
+        retention.take_back_superseded(job)
         plan = choose(job, assignments, first=is_first)
     if plan is not None:
         if directory := job.former_directory(plan.resume.save):
@@ -187,11 +188,9 @@ def _choose_checkpoint(job: JobState, index: int, assignments: dict[int, SlotRec
 
 
 def _handle_no_checkpoint(job: JobState, error: NoCheckpoint) -> bool:
-    """Lift a quarantine or withdraw a deletion so that planning can try again, or end the job."""
+    """Lift a quarantine so that planning can try again, or end the job."""
     if quarantine.lift(job, "no other checkpoint is left to try", unreadable=False):
         ledger.review_queued(job)
-        return True
-    if retention.take_back_superseded(job):
         return True
     quarantine.lift(job, "no checkpoint could be read, so the storage may be the cause")
     ledger.review_queued(job)

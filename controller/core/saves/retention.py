@@ -199,21 +199,22 @@ def _retire(job: JobState, record: CheckpointRecord) -> None:
     drop(job, record, Tier.DURABLE)
 
 
-def take_back_superseded(job: JobState) -> bool:
-    """Withdraw the pending deletions of checkpoints whose successor has proved damaged. Return whether there were any.
+def take_back_superseded(job: JobState) -> None:
+    """Withdraw the pending deletions of checkpoints whose only successors in `save` have proved damaged.
 
     A deletion may still finish. The restore then fails, as for any checkpoint that lacks files.
     """
     records = job.saves.records.values()
     damaged = [each for each in records if each.durable.is_present and (each.durable.bad or each.durable.bad_shards)]
     retired = [each for each in records if each.is_superseded and each.durable.state is TierState.RETIRED]
-    wanted = [each for each in retired if any(other.step > each.step for other in damaged)]
-    for record in wanted:
+    good_step = max((each.step for each in safety.on_branch(job, job.completed) if each.durable_is_good), default=-1)
+    for record in retired:
+        if record.step <= good_step or not any(other.step > record.step for other in damaged):
+            continue
         record.is_superseded = False
         record.durable.move_to(TierState.COMMITTED)
         job.saves.dropped.pop((record.save, Tier.DURABLE), None)
         orders.end_prune(job, record.save, Tier.DURABLE, "")
-    return bool(wanted)
 
 
 def _durable_surplus(job: JobState) -> list[CheckpointRecord]:

@@ -75,6 +75,25 @@ def test_a_pending_deletion_is_withdrawn_if_the_only_newer_checkpoint_is_bad(is_
         assert core.ending[0] == ExitCode.CHECKPOINTS_SPENT
 
 
+def test_a_pending_deletion_is_withdrawn_although_the_local_tier_has_an_older_step() -> None:
+    core = keeping(1).open()
+    core.only_local(50)
+    core.published(100)
+    core.bad(core.published(200), DURABLE)
+    core.restart()
+    assert core.resumed == (100, "durable")
+    assert 100 not in core.pruned("n0", DURABLE)
+
+
+def test_a_pending_deletion_stays_if_save_has_a_good_successor() -> None:
+    core = keeping(2).open()
+    core.published(100)
+    core.published(200)
+    core.bad(core.published(300), DURABLE)
+    core.restart()
+    assert (core.resumed, core.pruned("n0", DURABLE)) == ((200, "durable"), [100])
+
+
 def test_the_resumed_checkpoint_is_kept_until_the_round_has_saved() -> None:
     core = keeping(1)
     core.stock["n0"] = [core.found(100)]
