@@ -77,6 +77,7 @@ def close_when_all_left(job: JobState) -> bool:
         standing.note_cause(job, round.faults.attribute())
     if job.stop.request is not None:
         resume_checks.note_corruption(job)
+        ledger.review_queued(job)
         return stopping.end(job)
     if job.closed is not None:
         round_summary.log_running(job)  # it failed before all ranks had entered, so log the previous recovery now

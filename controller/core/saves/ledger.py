@@ -111,6 +111,7 @@ def _take_shard(job: JobState, report: SaveReport, agent: AgentRecord, *, from_s
     """Apply a report that one shard has advanced, is written or has failed."""
     if report.is_copy or (report.tier is Tier.DURABLE and job.copy.is_copying(report.save)):
         if report.is_copy and (record := durable_copy.take(job, report, agent)):
+            spills.note_working(job, record, Tier.DURABLE)
             _complete(job, record, Tier.DURABLE, None, agent)
         return
     if _round_of(job, report) is not None and lower_steps.is_below_resume(job, report.save.step):
@@ -546,6 +547,9 @@ def _commit_if_wanted(job: JobState, record: CheckpointRecord, agent: AgentRecor
     if any(rival.save in job.saves.commits for rival in rivals):
         record.durable.move_to(TierState.QUEUED)
         return
+    if standbys.must_await_check(job, record.save):
+        record.durable.move_to(TierState.QUEUED)
+        return
     record.durable.move_to(TierState.COMMITTING)
     _mark_if_asked_to_keep(job, record)
     order = CommitOrder(record.save, record.world_size, record.digest, keeps=record.is_kept)
@@ -568,7 +572,7 @@ def _withhold_commit(job: JobState, record: CheckpointRecord) -> None:
 
 
 def review_queued(job: JobState) -> None:
-    """Reconsider the commits that wait, because a quarantine may have been lifted or confirmed."""
+    """Reconsider the commits that wait, because a quarantine may have ended, or a standby checkpoint be judged."""
     for record in list(job.saves.records.values()):
         if record.durable.state is TierState.QUEUED:
             _commit_if_wanted(job, record, None)

@@ -93,9 +93,6 @@ def is_unwanted(job: JobState, save: SaveId, tier: Tier) -> bool:
         return False
     if trust.objection_to_standbys(job) is not None or _has_framework_saved(job, save):
         return True
-    # Its commit would displace the quarantined one, which the job needs again if the same failure has recurred.
-    if tier is Tier.DURABLE and _is_quarantined(job, save.step):
-        return True
     # Once it is written, it costs nothing more, and a later step that is still being written may yet fail.
     if tier is Tier.LOCAL and len(writes.written_ranks(job, (save, tier))) == job.round.size:
         later = (record for record in safety.on_branch(job, job.round_function) if record.step > save.step)
@@ -103,8 +100,15 @@ def is_unwanted(job: JobState, save: SaveId, tier: Tier) -> bool:
     return safety.usable_step(job, durable=tier is Tier.DURABLE) > save.step
 
 
-def _is_quarantined(job: JobState, step: int) -> bool:
-    return any(record.is_committed and record.durable.quarantined for record in job.saves.of_step(step))
+def must_await_check(job: JobState, save: SaveId) -> bool:
+    """Whether `save` is a standby checkpoint that `check` may yet refuse, and has the step of a quarantined one.
+
+    Its commit would displace that one, which the job needs again if the same failure has recurred.
+    """
+    standbys = job.round.standbys
+    if save not in standbys.ranks or standbys.is_checked:
+        return False
+    return any(record.is_committed and record.durable.quarantined for record in job.saves.of_step(save.step))
 
 
 def check(job: JobState) -> None:

@@ -132,8 +132,10 @@ def _unfinished_write(job: JobState, setback: Setback) -> Explanation | None:
     if job.speeds.failing:
         # A tier counts as failing until its next checkpoint, so it may work again.
         tiers = [on_tier for record in _later_standbys(job, setback) for on_tier in record.on.values()]
-        was_refused = any(failure.is_storage_error for on_tier in tiers for failure in on_tier.failures.values())
-        if tiers and all(on_tier.failed for on_tier in tiers) and not was_refused:
+        refused = job.speeds.failing.values()
+        was_refused = any(save.round >= setback.round and save.step > setback.kept_step for save in refused)
+        # A deletion erases the failures.
+        if tiers and all(on_tier.failed or on_tier.dropped for on_tier in tiers) and not was_refused:
             return _DEAD_WRITER
         tier = min(tier.value for tier in job.speeds.failing)
         return Explanation(LossReason.FAILING_STORAGE, f"the {tier} tier is failing")

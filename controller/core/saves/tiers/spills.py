@@ -100,12 +100,17 @@ def missed_spill(job: JobState, report: SaveReport) -> SaveReport | None:
     return replace(durable, event=SaveEvent.FAILED, failure=ShardFailure.REPLACED, why=REPLACED)
 
 
-def note_complete(job: JobState, record: CheckpointRecord, tier: Tier) -> None:
-    """Handle a checkpoint of the current round that is complete on `tier`."""
+def note_working(job: JobState, record: CheckpointRecord, tier: Tier) -> None:
+    """Apply rule 1 to a checkpoint that ranks have written to `tier`, or that daemons have copied there."""
     failed = job.speeds.failing.get(tier)
     if failed is not None and (record.save.round, record.step) >= (failed.round, failed.step):
         del job.speeds.failing[tier]
         job.touch_all()
+
+
+def note_complete(job: JobState, record: CheckpointRecord, tier: Tier) -> None:
+    """Handle a checkpoint of the current round that is complete on `tier`."""
+    note_working(job, record, tier)
     if tier is Tier.DURABLE and record.step in job.round.transfers.spills and not record.is_last:
         record.kind = CheckpointKind.SPILL
         continue_after(job, record.step)

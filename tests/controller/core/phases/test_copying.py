@@ -271,6 +271,25 @@ def test_the_exit_code_waits_for_shards_whose_reports_were_lost_with_their_agent
     assert finish(job).code == (0 if is_written else ExitCode.NOT_STORED)
 
 
+def test_a_failover_leaves_half_of_a_short_stop_for_the_copy_without_a_missing_agent():
+    job = replicated(preempt_time=10)
+    job.only_local(19)
+    job.stop()
+    job.fault("n0/0")
+    job.do(Tick(), 6.5)
+    job.do(Opened("job", 1, 2, 2, job.settings))
+    job.attach("n0")
+    job.do(Tick(), 1.5)
+    assert copies(job, "n0") == [(18, 0), (18, 1)]
+
+
+def test_a_successful_copy_shows_that_save_is_no_longer_failing():
+    job = missed(trained())
+    assert DURABLE in job.state.speeds.failing
+    store(job)
+    assert not job.state.speeds.failing
+
+
 def test_a_failover_gives_the_final_copy_no_more_than_the_preempt_time_that_the_user_has_set():
     job = replicated(preempt_time=20)
     job.only_local(19)

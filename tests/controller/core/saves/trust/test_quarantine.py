@@ -66,6 +66,21 @@ def test_the_successors_of_a_checkpoint_share_its_quarantine_until_that_is_lifte
     assert successor.durable_is_good
 
 
+@pytest.mark.parametrize("is_same_failure", [False, True])
+def test_a_standby_of_the_quarantined_step_is_committed_only_after_another_failure(is_same_failure: bool) -> None:
+    core = saved()
+    fail(core, 4)
+    assert core.resumed == (50, "durable")
+    standby = core.save(100)
+    core.fault("n0/1", error="NaN" if is_same_failure else "AcceleratorError")
+    for rank, slot in enumerate(core.seats):
+        report = core.save_report(standby, SaveEvent.WRITTEN, DURABLE, rank, is_standby=True)
+        core.report_saves(slot.split("/")[0], report)
+    assert not core.state.saves.commits
+    core.settle()
+    assert (standby in core.state.saves.commits) is not is_same_failure
+
+
 def test_the_quarantine_stays_when_an_older_step_trains() -> None:
     core = saved()
     fail(core, 4)
