@@ -276,6 +276,13 @@ class Attempt(World):
         promises.check_risk(self)
         self.on_step()
 
+    def note_commit(self, save: SaveId) -> None:
+        """A step that `save` has never had is progress, even if a lost node had once reached it unnoticed."""
+        training = self.training
+        if save.step > training.furthest_commit and not training.disks.checkpoints[save].is_rescue:
+            training.furthest_commit = save.step
+            training.idle_attempts = 0
+
     def begin_checkpoint(self, rank: Trainer, *, is_rescue: bool) -> SaveId:
         save, training = SaveId(rank.truth.step, rank.order.attempt_id, rank.round), self.training
         checkpoint = Checkpoint(save, rank.truth.size, training.name, rank.truth.branch, is_rescue, self.is_old_release)

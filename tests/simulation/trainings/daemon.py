@@ -210,6 +210,7 @@ class Daemon:
             return [failed(why="shards are missing")]
         del directory.shards[save]
         directory.committed[save.step] = save
+        self._attempt.note_commit(save)
         if there is not None:
             directory.replaced.append(there)
         if there is not None and order.quarantined:

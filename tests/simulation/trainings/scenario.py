@@ -148,7 +148,7 @@ class Scenario:
         training.steps += chance.choice((0, 20, 25))
         training.faults, training.has_syntax_error = [], False
         training.past, training.idle_attempts = AttemptCarryover(), 0
-        training.furthest_step = training.furthest_save = -1
+        training.furthest_step = training.furthest_save = training.furthest_commit = -1
         return training
 
     # ---- the scheduler ------------------------------------------------------------------------------------------

@@ -277,7 +277,7 @@ class Trainer(SimRank):
             self.reuse_at_start = Reuse.SINGLE_USE
         if self.attempt.spends_processes:
             self.reuse_after_round = Reuse.SPENT
-        if self.training.has_syntax_error:
+        if self.alive and self.training.has_syntax_error:
             self.stderr = '  File "/me/train.py", line 7\n    def train(\n             ^\nSyntaxError: invalid syntax'
             self.die(1)
         super()._started()

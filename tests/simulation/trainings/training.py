@@ -59,7 +59,8 @@ class Training:
     rolled_back_to: the step of an operator's rollback since the last `ckpt_step`; infinite if later jobs may ignore it.
     has_ended: the latest attempt has ended without asking for a requeue.
     furthest_step, furthest_save: the highest step that was reached, and saved, since the user last submitted the job.
-    idle_attempts: the consecutive failed attempts that did not raise `furthest_step`.
+    furthest_commit: the highest step of a periodic checkpoint that was committed since then.
+    idle_attempts: the consecutive failed attempts that raised neither `furthest_step` nor `furthest_commit`.
     """
 
     name: str
@@ -80,6 +81,7 @@ class Training:
     has_ended: bool = False
     furthest_step: int = -1
     furthest_save: int = -1
+    furthest_commit: int = -1
     idle_attempts: int = 0
     attempts: list = field(default_factory=list, repr=False)
 
