@@ -25,7 +25,8 @@ def watch(job: JobState) -> None:
     """Set the deadline for the processes that are being ended. Call this when a failed round is closed."""
     roster = job.roster
     for standing in _ENDING:
-        for record in filter(has_process, roster.census.of[standing]):
+        # The order of a set differs between two controllers that replay the same journal.
+        for record in sorted(filter(has_process, roster.census.of[standing]), key=lambda record: record.slot):
             roster.ending[record] = record.state.generation
     if roster.ending:
         job.arm(Timer.EXIT, _limit_s(job))

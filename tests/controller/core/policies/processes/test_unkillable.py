@@ -1,11 +1,13 @@
 """A process that survives its kill costs its slot, and never the rest of the allocation."""
 
 import pytest
+from msgspec.structs import replace
 
 from perdure.controller.core.state.phase import JobPhase
 from perdure.protocol.exit_codes import ExitCode
 from perdure.protocol.faults import FaultKind
 
+from ...harness import RANK, CoreHarness
 from ..failing_nodes import excluded, started
 
 
@@ -45,3 +47,12 @@ def test_a_short_timeout_for_starts_does_not_limit_a_slow_exit():
     core.gone("n1/0", killed_by="it hangs")
     core.respawn("n1/0")
     assert (core.phase, excluded(core)) == (JobPhase.RUNNING, set())
+
+
+def test_ending_processes_are_watched_in_an_order_that_a_replay_repeats():
+    core = CoreHarness((8, 8), replace(RANK, respawn=True)).form()
+    core.fault("n1/0", FaultKind.HARD_HANG)
+    while not core.state.roster.ending:
+        core.wait()
+    slots = [record.slot for record in core.state.roster.ending]
+    assert slots == sorted(core.states)
