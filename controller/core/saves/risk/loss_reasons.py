@@ -135,7 +135,7 @@ def _unfinished_write(job: JobState, setback: Setback) -> Explanation | None:
         refused = job.speeds.failing.values()
         was_refused = any(save.round >= setback.round and save.step > setback.kept_step for save in refused)
         # A deletion erases the failures.
-        if tiers and all(on_tier.failed or on_tier.dropped for on_tier in tiers) and not was_refused:
+        if tiers and all(on_tier.failed or not on_tier.is_present for on_tier in tiers) and not was_refused:
             return _DEAD_WRITER
         tier = min(tier.value for tier in job.speeds.failing)
         return Explanation(LossReason.FAILING_STORAGE, f"the {tier} tier is failing")
@@ -186,6 +186,11 @@ def _stale_checkpoint(job: JobState, setback: Setback, work: WorkAtRisk) -> Expl
     # A dead rank's writer may fail long before the report of that death, and a deletion erases the failures.
     if standbys and any(on_tier.state is TierState.DELETED for on_tier in standbys[-1].on.values()):
         return _DEAD_WRITER
+    # A rescue of its step takes over the writes of a standby checkpoint, and their failures.
+    rescue = job.round.rescue
+    is_taken_over = any(order.step == record.step for order in rescue.attempts for record in standbys)
+    if is_taken_over and rescue.logged_obstacle is not None:
+        return Explanation(LossReason.NO_RESCUE, f"there was no rescue: {rescue.logged_obstacle}")
     return _UNEXPLAINED
 
 

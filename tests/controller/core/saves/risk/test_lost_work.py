@@ -107,6 +107,19 @@ def test_the_death_of_a_dead_ranks_writer_is_a_second_fault():
     assert losses(core) == [(50, 3, "second_fault")]
 
 
+@pytest.mark.parametrize(("refused_step", "reason"), [(150, "second_fault"), (249, "failing_storage")])
+def test_a_failing_tier_explains_a_deleted_standby_only_if_it_has_refused_a_lost_step(refused_step, reason):
+    core = training()
+    core.state.speeds.failing[Tier.DURABLE] = core.save(refused_step)
+    core.fault("n1/0", step=250)
+    for rank in range(core.state.round.size):
+        shard = core.save_report(core.save(249), SaveEvent.FAILED, Tier.DURABLE, rank, is_standby=True)
+        core.report_saves(f"n{rank}", msgspec.structs.replace(shard, failure=ShardFailure.GIVEN_UP))
+    core.report_saves("n0", core.save_report(core.save(249), SaveEvent.PRUNED, Tier.DURABLE))
+    core.settle()
+    assert losses(core) == [(50, 3, reason)]
+
+
 def test_a_failing_tier_does_not_explain_the_loss_of_all_replicas():
     core = training(Protection(ReplicaReach.OTHER_NODE), respawn=True)
     core.state.speeds.failing[Tier.LOCAL] = core.save(150)
