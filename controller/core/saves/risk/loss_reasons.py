@@ -63,7 +63,7 @@ def of_round(job: JobState, setback: Setback, sources: Sequence[WorkAtRisk]) -> 
     nodes = lost_nodes(job, round)
     if doubt := _doubt(job):
         return Explanation(LossReason.SUSPECT_STATE, doubt)
-    if explanation := _unusable_checkpoint(job, setback.kept_step, _within_round(job, setback)):
+    if explanation := _unusable_checkpoint(job, setback.kept_step, _within_round(job, setback, round)):
         return explanation
     if len(nodes) == len(round.ranks_on):
         return of_kill(sources)
@@ -84,7 +84,9 @@ def of_round(job: JobState, setback: Setback, sources: Sequence[WorkAtRisk]) -> 
 
 def of_fallback(job: JobState, setback: Setback, step: int) -> Explanation:
     """Explain why the job can only resume from `step`, although it had expected `setback.kept_step`."""
-    if explanation := _unusable_checkpoint(job, step, job.saves.records.values()):
+    ended = job.closed or job.round
+    records = _within_round(job, setback, ended) if ended.index == setback.round else job.saves.records.values()
+    if explanation := _unusable_checkpoint(job, step, records):
         return explanation
     if has_lost_further_node(job, setback):
         return _FURTHER_NODE
@@ -106,10 +108,12 @@ def _doubt(job: JobState) -> str | None:
     return job.round.standbys.objection or trust.failed_health_check(job)
 
 
-def _within_round(job: JobState, setback: Setback) -> list[CheckpointRecord]:
+def _within_round(job: JobState, setback: Setback, round: RoundState) -> list[CheckpointRecord]:
     """Return the checkpoints that could have kept the round's work. It had already done without the others."""
     reached = (each for each in job.saves.records.values() if each.step <= setback.finished_step)
-    return [each for each in reached if job.is_of_round(each.save) or each.step <= (job.round.resumed_step or 0)]
+    own = (job.attempt_id, round.index)
+    resumed_step = round.resumed_step or 0
+    return [each for each in reached if (each.save.attempt_id, each.save.round) == own or each.step <= resumed_step]
 
 
 def _unusable_checkpoint(job: JobState, kept_step: int, records: Iterable[CheckpointRecord]) -> Explanation | None:
