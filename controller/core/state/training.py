@@ -70,6 +70,8 @@ class TrainingState(msgspec.Struct):
     """The records in the nodes' local directories, until the training is identified."""
     held: dict[AgentRecord, list[SaveReport]] = {}
     """The local shards that agents have found, until the training is identified."""
+    uncommitted: set[SaveId] = set()
+    """The checkpoints that agents have found in the home without a commit, until the training is identified."""
     orphans_on: set[str] = set()
     """The nodes with local checkpoints of a training that the home no longer holds, perhaps for lack of a mount."""
     disowned_on: set[str] = set()

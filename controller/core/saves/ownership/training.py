@@ -13,9 +13,9 @@ until the job has formed. The record in the home (see `protocol/training.py`) th
 
 If the latest record could not be written to the home, the one on the nodes takes its place.
 
-Earlier releases stored no identity. Their local checkpoints are used if the same attempt has committed in the home,
-if its run directory names the home, or if the job has no home. `ckpt_step` can select the others, and those of jobs
-without a home.
+Earlier releases stored no identity. Their local checkpoints are used if the same attempt has committed in the home or
+has only failed at that last step, if its run directory names the home, or if the job has no home. `ckpt_step` can
+select the others, and those of jobs without a home.
 """
 
 from itertools import filterfalse
@@ -62,6 +62,8 @@ def on_inventory(job: JobState, event: InventoryReceived) -> None:
             if scan.leftovers:
                 state.leftovers[agent.node] = scan.leftovers
             state.held.setdefault(agent, []).extend(report for report in event.reports if report.tier is Tier.LOCAL)
+            durable = (report for report in event.reports if report.tier is Tier.DURABLE)
+            state.uncommitted.update(report.save for report in durable if report.event is SaveEvent.WRITTEN)
             if scan.problem:
                 job.end(ExitCode.USAGE, scan.problem)
         event = replace(event, reports=tuple(report for report in event.reports if _is_own(job, report)))
@@ -175,6 +177,7 @@ def identify(job: JobState) -> None:
         state.skips = record.skips
     state.home = scan.home
     state.held = {}
+    state.uncommitted = set()
     state.on_nodes = set()
 
 
@@ -256,9 +259,11 @@ def _adopted(
     }
     if scan.home is None:
         evidence = local
-    elif scan.stored or scan.lacks_tracker:
-        # The record already says which attempt IDs belong here, or no job has committed these checkpoints in the home.
-        evidence = set[SaveId]()
+    elif scan.stored:
+        evidence = set[SaveId]()  # the record already says which attempt IDs belong here
+    elif scan.lacks_tracker:
+        # No job has committed in the home, so a checkpoint with its final name is a copy from elsewhere.
+        evidence = {save for save in durable & job.training.uncommitted if job.saves.records[save].durable.complete}
     else:
         evidence = durable
     attempt_ids = {save.attempt_id for save in evidence if training_id_of(save.attempt_id) == NO_ID}
