@@ -190,6 +190,7 @@ REGRESSIONS = {
     18_430_084: "a rescue takes over a standby checkpoint, whose last writer then dies with its rank",
     18_440_006: "a fallback reaches the quarantined step, and loses its standby checkpoint with the writer",
     18_450_296: "a job that stored no identity has written one checkpoint to `save`, and could not commit it",
+    18_460_113: "a writer dies with its standby checkpoints after its round is closed, and `save` is failing",
     1_500_000_042: "a job that stored no identity has left only local checkpoints",
     1_690_833_470: "a stop is repeated during a rescue",
     2_683_899_824: "one crash in new processes, and another only in reused ones",

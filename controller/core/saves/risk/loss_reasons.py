@@ -71,7 +71,7 @@ def of_round(job: JobState, setback: Setback, sources: Sequence[WorkAtRisk]) -> 
         return _FURTHER_NODE
     if round.times.quiesced is None or not round.faults.reports:
         return _CUT_SHORT
-    explanation = _unfinished_write(job, setback)
+    explanation = _unfinished_write(job, setback, round)
     if explanation is not None and not _has_only_lost_replicas(job, setback, sources):
         return explanation
     if sources[0].source is not Source.RESCUE:
@@ -90,7 +90,7 @@ def of_fallback(job: JobState, setback: Setback, step: int) -> Explanation:
         return explanation
     if has_lost_further_node(job, setback):
         return _FURTHER_NODE
-    if explanation := _unfinished_write(job, setback):
+    if explanation := _unfinished_write(job, replace(setback, kept_step=step), ended):
         return explanation
     detail = f"the checkpoint of step {setback.kept_step} is neither in `save` nor complete on the job's nodes"
     return Explanation(LossReason.MISSING_CHECKPOINT, detail)
@@ -130,16 +130,17 @@ def _unusable_checkpoint(job: JobState, kept_step: int, records: Iterable[Checkp
     return None
 
 
-def _unfinished_write(job: JobState, setback: Setback) -> Explanation | None:
+def _unfinished_write(job: JobState, setback: Setback, round: RoundState) -> Explanation | None:
     if job.speeds.forgone.round >= max(setback.round, 0):
         return _TOO_COSTLY
     if job.speeds.failing:
         # A tier counts as failing until its next checkpoint, so it may work again.
-        tiers = [on_tier for record in _later_standbys(job, setback) for on_tier in record.on.values()]
+        has_standby = any(save.step > setback.kept_step for save in round.standbys.ranks)
+        tiers = [on_tier for record in _later_standbys(job, setback, round) for on_tier in record.on.values()]
         refused = job.speeds.failing.values()
         was_refused = any(save.round >= setback.round and save.step > setback.kept_step for save in refused)
-        # A deletion erases the failures.
-        if tiers and all(on_tier.failed or not on_tier.is_present for on_tier in tiers) and not was_refused:
+        # A deletion erases the failures, and later the whole record.
+        if has_standby and all(on_tier.failed or not on_tier.is_present for on_tier in tiers) and not was_refused:
             return _DEAD_WRITER
         tier = min(tier.value for tier in job.speeds.failing)
         return Explanation(LossReason.FAILING_STORAGE, f"the {tier} tier is failing")
@@ -184,7 +185,7 @@ def _stale_checkpoint(job: JobState, setback: Setback, work: WorkAtRisk) -> Expl
     for tally in job.saves.tallies.values():
         if (tally.missing_last_step or 0) > setback.kept_step:
             return _LATE
-    standbys = _later_standbys(job, setback)
+    standbys = _later_standbys(job, setback, job.round)
     if any(on_tier.failed for record in standbys for on_tier in record.on.values()):
         return _DEAD_WRITER
     # A dead rank's writer may fail long before the report of that death, and a deletion erases the failures.
@@ -198,9 +199,9 @@ def _stale_checkpoint(job: JobState, setback: Setback, work: WorkAtRisk) -> Expl
     return _UNEXPLAINED
 
 
-def _later_standbys(job: JobState, setback: Setback) -> list[CheckpointRecord]:
+def _later_standbys(job: JobState, setback: Setback, round: RoundState) -> list[CheckpointRecord]:
     """Return the round's standby checkpoints that would have kept more steps, the newest last."""
-    later = sorted(save for save in job.round.standbys.ranks if save.step > setback.kept_step)
+    later = sorted(save for save in round.standbys.ranks if save.step > setback.kept_step)
     return [job.saves.records[save] for save in later if save in job.saves.records]
 
 
