@@ -126,10 +126,11 @@ class Rescues:
             raise failure
 
     def _covered_tiers(self, own_checkpoint: Saving, order: RescueOrder, began: float) -> frozenset[Tier]:
-        """Return the tiers on which the rank's earlier write has not failed. Wait for it, unless the order stages."""
+        """Return the tiers on which the rank's earlier write has not failed. Wait for it, unless it may stay staged."""
         wait = partial(own_checkpoint.wait_for, order.tiers[0])
+        stays_staged = order.stages and (wait(0.0) or self._is_writable(order.tiers[0]))
         left_s = began + order.total_s - monotonic()
-        if not order.stages and not self._pipeline.await_writer(wait, order.limit_s, left_s):
+        if not stays_staged and not self._pipeline.await_writer(wait, order.limit_s, left_s):
             raise TimeoutError(f"its own checkpoint was not written within {monotonic() - began:.3g} s")
         return own_checkpoint.tiers.difference(own_checkpoint.failures)
 

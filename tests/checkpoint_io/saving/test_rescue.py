@@ -90,6 +90,22 @@ def test_the_buffer_is_released_if_the_shard_of_a_dead_rank_fails(make_survivor)
     assert None not in [staging.acquire() for _ in range(2)]
 
 
+def test_a_rank_keeps_its_state_for_its_staged_checkpoint_only_if_the_disk_may_refuse_that(make_survivor, monkeypatch):
+    survivor = make_survivor()
+    lay_out_buffers(survivor)
+    pending = survivor.saver.pipeline.pending
+    pending.add_rescue(SAVE, (Tier.LOCAL,), CONTEXT)  # a write that has no result yet
+    order = RescueOrder(0, SAVE.step, (Tier.LOCAL,), limit_s=0.05, stages=True)
+    rescues = survivor.saver.rescues
+    try:
+        rescues.write(order, [0], lambda rank: large_tensors(), [0])
+        monkeypatch.setattr(rescues, "_is_writable", lambda tier: False)
+        with pytest.raises(TimeoutError, match="its own checkpoint"):
+            rescues.write(order, [0], lambda rank: large_tensors(), [0])
+    finally:
+        pending.get(SAVE).settle(Tier.LOCAL, "never written")
+
+
 def test_a_copy_advances_within_a_tensor_and_may_outlast_its_buffer():
     """After a timeout, the rank may close its buffers while a thread is still copying."""
     flat, layout = laid_out({"w": torch.ones(3 * rescue_copy.PIECE, dtype=torch.uint8)})

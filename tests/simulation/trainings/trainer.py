@@ -720,15 +720,18 @@ class Trainer(SimRank):
             if replica == self.rank:
                 self._stream(save, absent, list(order.tiers))
         self._wait(
-            lambda: order.stages or not self.is_writing(save, self.rank, order.tiers[0]),
+            lambda: self._may_stage(order, save) or not self.is_writing(save, self.rank, order.tiers[0]),
             partial(self._rescue_own_shard, order, save, come_back),
         )
+
+    def _may_stage(self, order: RescueOrder, save: SaveId) -> bool:
+        is_writable = order.tiers[0] is Tier.DURABLE or not self.training.disks.local[self.agent.node].error(save)
+        return order.stages and is_writable
 
     def _rescue_own_shard(self, order: RescueOrder, save: SaveId, come_back: Callable[[], None]) -> None:
         unwritten = (tier for tier in order.tiers if (save, self.rank, tier) not in self._written)
         tiers = [tier for tier in unwritten if not self.is_writing(save, self.rank, tier)]
-        is_writable = order.tiers[0] is Tier.DURABLE or not self.training.disks.local[self.agent.node].error(save)
-        if order.stages and is_writable and save.step not in self._saved:
+        if self._may_stage(order, save) and save.step not in self._saved:
             self._write(save, self.rank, tiers)
             self._offer_shards(with_standby=False)
         else:
