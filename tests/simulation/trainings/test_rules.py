@@ -184,6 +184,7 @@ REGRESSIONS = {
     18_350_020: "a writer dies between two standby checkpoints",
     16_420_036: "the newest checkpoint is damaged, its predecessor awaits its deletion, and an older one is local",
     17_470_138: "a rescue joins a staged checkpoint whose local disk has just turned read-only",
+    17_480_002: "a dead rank's node disconnects with its staged shard, just before the rescue is planned",
     18_350_058: "the furthest steps are lost with their node while no controller runs",
     18_420_181: "a writer dies with its standby checkpoints, after a copy has shown that `save` works again",
     18_420_228: "a process is dismissed before it meets a syntax error",

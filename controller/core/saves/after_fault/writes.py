@@ -84,7 +84,7 @@ def written_ranks(job: JobState, key: WriteKey) -> set[int]:
 def is_unsettled(job: JobState, key: WriteKey) -> bool:
     """Whether it is not known yet if a dead rank's shard will be written, or the checkpoint is still being deleted."""
     write = job.round.transfers.writes.get(key)
-    if write is not None and (write.unconfirmed or _may_be_refused(job, key)):
+    if write is not None and (write.unconfirmed or _may_be_refused(job, key) or _may_be_lost(job, key)):
         return True
     return retention.is_being_deleted(job, *key)
 
@@ -100,9 +100,24 @@ def _may_be_refused(job: JobState, key: WriteKey) -> bool:
     offers = job.round.rescue.offers
     shards = job.round.transfers.writes[key].shards
     unbegun = {rank for rank in staged_ranks(job, key) - offers.keys() if not shards[rank].nbytes}
-    if not unbegun:
+    return _has_replica(job, unbegun, save.step)
+
+
+def _may_be_lost(job: JobState, key: WriteKey) -> bool:
+    """Whether a staged shard is on a node that has yet to reconnect, and a replica could still stand in."""
+    save, _ = key
+    if not job.links:
         return False
-    return any(rank in unbegun and step == save.step for offer in offers.values() for rank, step in offer.backups)
+    disconnected = {rank for rank in staged_ranks(job, key) if job.round.assignments[rank].agent.name in job.links}
+    return _has_replica(job, disconnected, save.step)
+
+
+def _has_replica(job: JobState, ranks: set[int], step: int) -> bool:
+    """Whether a waiting survivor has the state of one of `ranks` after `step`."""
+    if not ranks:
+        return False
+    backups = (backup for offer in job.round.rescue.offers.values() for backup in offer.backups)
+    return any(rank in ranks and backup_step == step for rank, backup_step in backups)
 
 
 def can_be_carried(job: JobState, key: WriteKey) -> bool:
