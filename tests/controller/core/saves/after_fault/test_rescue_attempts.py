@@ -143,3 +143,18 @@ def test_a_rescue_that_cannot_replace_a_lost_local_shard_is_logged_as_failed():
     assert (len(job.logged("rescue")), order_of(job).tiers) == (2, ())
     leave(job)
     assert job.logged("no_rescue")[0].startswith("step 7 is not saved at the fault: the shards of")
+
+
+@pytest.mark.parametrize("reconnects", [True, False])
+def test_a_rescue_relies_on_the_staged_shard_of_a_disconnected_node_only_once_that_is_back(reconnects):
+    job = start(non_persistent_local_ckpt_dir=None)
+    job.report_saves("n1", job.save_report(job.save(7), SaveEvent.PROGRESS, DURABLE, 1, staged=StagedShard("writer")))
+    job.gone("n1/0")
+    job.link_lost("n1")
+    offer(job, *SURVIVORS, **BACKUP, saving=True)
+    assert not job.logged("rescue")
+    if reconnects:
+        job.attach("n1")
+    else:
+        job.wait()
+    assert order_of(job).stand_ins == (() if reconnects else ((1, 0),))
