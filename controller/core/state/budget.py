@@ -422,4 +422,6 @@ def _in_ranks(ranks: list[int | None]) -> str:
 def _is_like(cause: Fault, last: Fault) -> bool:
     if is_bare_death(cause) or is_bare_death(last):
         return cause.kind in _DEATHS and last.kind in _DEATHS  # one signal or exit code is not known
+    if cause.is_gpu_occupied and last.is_gpu_occupied and cause.slot != last.slot:
+        return False  # each of the two GPUs has its own intruder, which says nothing about the program
     return cause.signature == last.signature and cause.peer_error == last.peer_error

@@ -52,6 +52,13 @@ def test_a_filled_gpu_gets_the_spare_or_is_avoided_by_the_requeue(spares):
     assert core.logged("suspect" if spares else "bad_node")[0] == Mentions("other processes")
 
 
+def test_an_earlier_intruder_on_another_node_does_not_clear_a_filled_gpu():
+    core = started()
+    fail(core, [0], **FILLED)
+    fail_on(core, "n1", **FILLED)
+    assert runs_on(core, "n2")
+
+
 def test_gpus_that_are_filled_on_all_nodes_exclude_none():
     core = started()
     fail_to_the_end(core, [0, 2], **FILLED)
