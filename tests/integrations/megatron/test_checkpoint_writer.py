@@ -22,7 +22,7 @@ from .jobs import (
     tracked_step,
     weights,
 )
-from .writer_jobs import LOCAL, SCRIPT, WRITER, lines, release, run, steps, tracked_in_callbacks
+from .writer_jobs import LOCAL, SCRIPT, WRITER, lines, release, risk_warnings, run, steps, tracked_in_callbacks
 
 pytestmark = [pytest.mark.fault, pytest.mark.xdist_group("bridge")]
 
@@ -162,7 +162,7 @@ def test_rescues_are_exact_in_other_configurations(pretrain, undisturbed, blocks
 def test_an_uncovered_configuration_is_left_to_bridge_with_one_line(pretrain):
     checkpoint = {**WRITER, "save_retain_interval": 12, "async_save": True}
     job = run(pretrain, options(checkpoint=checkpoint) | {"reports_saves": True}, nproc=1)
-    [line] = lines(job, "Bridge writes the checkpoints itself")
+    [line] = risk_warnings(job, "Bridge writes the checkpoints itself")
     assert "checkpoint.save_retain_interval = 12" in line
     assert (steps(job), steps(job, having="manifest.json")) == ([12, 20], [])
     assert tracked_in_callbacks(job) == [4, 8, 12, 16, 20]

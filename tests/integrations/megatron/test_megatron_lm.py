@@ -13,7 +13,7 @@ from ...suites import in_release
 from .held_jobs import holds, save, saved, wait_before
 from .jobs import DEADLINE_S, processes, reports, resume_results, resumed_from, tracked_step, weights
 from .lm_jobs import OVERLAPS, SCRIPT, run
-from .writer_jobs import largest_shard, lines, steps
+from .writer_jobs import largest_shard, lines, risk_warnings, steps
 
 pytestmark = [pytest.mark.fault, pytest.mark.xdist_group("bridge")]
 SAVES = "--save checkpoints --save-interval 4"
@@ -112,7 +112,7 @@ def test_a_damaged_checkpoint_falls_back(pretrain, plain, writer):
 def test_megatrons_own_writer_commits_before_its_callbacks(pretrain, tmp_path, mode):
     given = {"arguments": f"--save checkpoints --save-interval 2 --train-iters 6 {mode}", "reports_saves": True}
     job = run(pretrain, given, nproc=1, save=tmp_path / "home" / "checkpoints", most_recent_k=2)
-    assert len(lines(job, "Megatron-LM writes the checkpoints itself")) == 1
+    assert len(risk_warnings(job, "Megatron-LM writes the checkpoints itself")) == 1
     assert [(each["step"], each["tracked"]) for each in reports(job, "saved")] == [(n, [n, n]) for n in (2, 4, 6)]
     assert saved(job, "checkpoint") == [2, 4, 6]
     assert steps_in(job.home / "checkpoints") == [4, 6]
@@ -136,7 +136,7 @@ def test_a_version_that_loads_through_another_module_resumes(pretrain):
 @pytest.mark.release
 def test_a_script_that_wraps_the_save_keeps_megatrons_writer(pretrain):
     job = run(pretrain, {"arguments": f"{SAVES} --train-iters 5", "wraps_save": True}, nproc=1)
-    [line] = lines(job, "Megatron-LM writes the checkpoints itself")
+    [line] = risk_warnings(job, "Megatron-LM writes the checkpoints itself")
     assert "the script's own save_checkpoint" in line
     assert sorted(path.name for path in job.home.glob("extra*")) == ["extra4", "extra5"]
 

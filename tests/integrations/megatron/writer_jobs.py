@@ -31,6 +31,11 @@ def lines(job, text):
     return [line["text"] for line in job.log() if text in line["text"]]
 
 
+def risk_warnings(job, text):
+    """The job warns once. It repeats the line at a lower level if a figure changes much, as with a slow write."""
+    return [line["text"] for line in job.log("at_risk") if text in line["text"] and line["level"] == "warning"]
+
+
 def steps(job, root="checkpoints", having="run_config.yaml"):
     return sorted(int(each.parent.name[5:]) for each in (job.home / root).glob(f"iter_???????/{having}"))
 
