@@ -109,6 +109,7 @@ def _started(job: JobState, report: SaveReport) -> None:
 
 def _take_shard(job: JobState, report: SaveReport, agent: AgentRecord, *, from_scan: bool) -> None:
     """Apply a report that one shard has advanced, is written or has failed."""
+    report = node_failures.fail_if_unshared(job, agent.node, report)
     if report.is_copy or (report.tier is Tier.DURABLE and job.copy.is_copying(report.save)):
         if report.is_copy and (record := durable_copy.take(job, report, agent)):
             spills.note_working(job, record, Tier.DURABLE)

@@ -24,6 +24,8 @@ class UnwritableNodes(msgspec.Struct):
     failures: dict[str, FailedSaves] = {}
     uncommitted_in: str | None = None
     """Where a commit has given up, until a test has shown which nodes share that directory."""
+    unshared: set[str] = set()
+    """The suspects that see another directory, so that their writes only seem to succeed."""
     is_test_due: bool = False
     test_count: int = 0
     test: WriteTest | None = None

@@ -29,6 +29,7 @@ def test_a_spare_replaces_a_node_that_sees_another_directory(launch, tmp_path, n
         active_world_size=2,
         save=shared / "save",
         save_interval=2,
+        standby_interval=1,  # the odd node then writes its shard of the last step to the wrong directory
     )
     job.wait_for(lambda: reserves(job) == {"n2/0"}, "the hot spare")
     job.set_flag("spare is ready")

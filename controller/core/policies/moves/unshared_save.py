@@ -60,6 +60,7 @@ def _may_act(job: JobState, problem: str) -> bool:
 def _leave(job: JobState, nodes: list[str], why: str) -> bool:
     for node in nodes:
         job.doubt(Reason.UNWRITABLE, [node], why)
+        job.unwritable.unshared.add(node)
         job.unwritable.failures.pop(node, None)
         job.log(UnwritableNodeEvent(f"node {node} cannot save checkpoints, because {why}", level="error", node=node))
     for node in nodes:

@@ -1,6 +1,8 @@
 """Counts the saves that fail in a row on each node, and clears suspects; see `policies/moves/unwritable_nodes.py`."""
 
-from .....protocol.checkpoints import SaveId, Tier
+from msgspec.structs import replace
+
+from .....protocol.checkpoints import SaveEvent, SaveId, SaveReport, Tier
 from ...state.doubts import Reason
 from ...state.job_state import JobState
 from ...state.phase import JobPhase
@@ -48,6 +50,13 @@ def note_failed_commit(job: JobState, save: SaveId, directory: str | None) -> No
         job.unwritable.uncommitted_in = directory
 
 
+def fail_if_unshared(job: JobState, node: str, report: SaveReport) -> SaveReport:
+    """Turn a shard that `node` has written to another directory than `save` into a failed one."""
+    if node in job.unwritable.unshared and report.tier is Tier.DURABLE and report.event is SaveEvent.WRITTEN:
+        return replace(report, event=SaveEvent.FAILED, why=f"node {node} sees another directory")
+    return report
+
+
 def note_committed(job: JobState, save: SaveId) -> None:
     """Record a commit, which shows that the round's nodes can write unless a later save has failed."""
     state = job.unwritable
@@ -70,6 +79,7 @@ def clear(job: JobState, node: str, why: str) -> None:
     """End the suspicion of `node`, if there is any."""
     if job.nodes.has(node, Reason.UNWRITABLE):
         job.nodes.clear(Reason.UNWRITABLE, [node])
+        job.unwritable.unshared.discard(node)
         job.unwritable.explained = None
         job.acquit(node, why)
 

@@ -4,6 +4,7 @@ import pytest
 from msgspec.structs import replace
 
 from perdure.controller.core.policies.moves.unwritable_nodes import ANSWER_S
+from perdure.controller.core.saves.after_fault import writes
 from perdure.controller.core.state.events import Tick
 from perdure.controller.core.state.phase import JobPhase
 from perdure.protocol.checkpoints import SaveEvent, WriteTestResult
@@ -61,6 +62,15 @@ def test_the_split_checkpoint_is_deleted_in_the_real_directory_so_that_its_step_
     perdure_lacks_a_shard(core)
     answer(core, "baaa")
     assert (core.pruned("n0", DURABLE), core.pruned("n1", DURABLE)) == ([], [20])
+
+
+def test_a_standby_shard_in_the_other_directory_does_not_count_as_written():
+    core = training(None, spares=2, local=None)
+    perdure_lacks_a_shard(core)
+    answer(core, "abaa")
+    save = core.written(21, DURABLE)
+    assert writes.written_ranks(core.state, (save, DURABLE)) <= {0, 1}
+    assert not any(core.orders(agent).commit for agent in core.nodes)
 
 
 @either_writer
