@@ -41,7 +41,11 @@ def _lost_with_node(job: JobState) -> str | None:
     """Return why a job without `save` no longer has the last step, which it had stored on its nodes."""
     if job.settings.save is not None or not any(record.agent.lost for record in job.round.assignments.values()):
         return None
-    index, step = outcomes.current(job).required
+    known = outcomes.current(job)
+    index, step = known.required
+    # Without `save`, a stop's checkpoint is not required, but a trainer that has written one relies on it.
+    if job.stop.request is not None and job.stop.step > 0 and outcomes.is_stored(job, job.stop.step):
+        index, step = max(known.required, known.stored)
     if index != job.round.index or step <= outcomes.newest_stored_step(job):
         return None
     return f"the checkpoint of the last step, {step}, was on the local tier of a node that is lost"
