@@ -149,9 +149,10 @@ def _unfinished_write(job: JobState, setback: Setback, round: RoundState) -> Exp
 
 def _has_only_lost_replicas(job: JobState, setback: Setback, sources: Sequence[WorkAtRisk]) -> bool:
     """Whether several faults have prevented a rescue, and the job has kept all that it had stated without one."""
-    if sources[0].source is not Source.RESCUE or sources[1].steps is None:
+    if sources[0].source is not Source.RESCUE or job.speeds.forgone.round >= setback.round:
         return False
-    if setback.finished_step - setback.kept_step > sources[1].steps or job.speeds.forgone.round >= setback.round:
+    stated_steps = sources[1].steps
+    if stated_steps is not None and setback.finished_step - setback.kept_step > stated_steps:
         return False
     return _missing_rescue(job, lost_nodes(job, job.round)).reason is LossReason.SECOND_FAULT
 
