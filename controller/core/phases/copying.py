@@ -330,7 +330,7 @@ def _end(job: JobState, record: CheckpointRecord) -> bool:
         return True
     if copy.is_final:
         copy.refusal = copy.failure
-    else:
+    elif not job.awaits_reconnection:  # nor does a timeout while no agent is reachable
         copy.pause_s = min(max(2 * copy.pause_s, FIRST_PAUSE_S), LONGEST_PAUSE_S)
         job.arm(Timer.COPY, copy.pause_s)
     return True

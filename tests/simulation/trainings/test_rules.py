@@ -182,6 +182,7 @@ REGRESSIONS = {
     6_710_172: "a checkpoint fails while its step is offered, and the tier turns read-only",
     16_300_242: "a writer dies in the save of a stop before the first step",
     18_350_020: "a writer dies between two standby checkpoints",
+    2_490_115: "a copy times out while the only agent is away",
     3_490_233: "all replicas are lost, while `save` counts as failing and takes its next checkpoint",
     6_490_160: "without `save`, the only node is replaced after it has stored the step of a stop",
     16_420_036: "the newest checkpoint is damaged, its predecessor awaits its deletion, and an older one is local",
