@@ -69,7 +69,8 @@ class NodeOracle:
         """The same, until that progress."""
         self._slow_on: dict[int, set[Node]] = {}
         """The nodes on which the log has called each rank a straggler, unless it has recovered there."""
-        self._avoided: set[str] = set()
+        self._avoided: dict[str, str] = {}
+        """The line that has announced each node as bad."""
         self._failed: list[Round] = []
         self._done_without: set[Node] = set()
         """The nodes without which the training has advanced since their last failure."""
@@ -90,9 +91,9 @@ class NodeOracle:
 
     def note_line(self, line: Log) -> None:
         if line.event == "bad_node":
-            self._avoided.add(line.fields["node"])
+            self._avoided[line.fields["node"]] = line.text
         elif line.event == "node_cleared":
-            self._avoided.discard(line.fields["node"])
+            self._avoided.pop(line.fields["node"], None)
         elif line.event == "straggler" and line.host is not None:
             self._note_straggler(line)
         elif line.event in CALL_OFFS:
@@ -212,7 +213,7 @@ class NodeOracle:
     def check_bad_nodes(self, names: list[str]) -> None:
         """Check the content of `bad-nodes`."""
         text = f"the list has {sorted(names)}, and the log {sorted(self._avoided)}"
-        require(set(names) == self._avoided, Rule.ANNOUNCED_LIST, text)
+        require(set(names) == set(self._avoided), Rule.ANNOUNCED_LIST, text)
         require(len(names) < len(self._by_name), Rule.ANNOUNCED_LIST, "the list has all nodes")
         causes = list(dict.fromkeys(round.cause for round in self._failed))
         unused = causes.copy()
@@ -233,6 +234,8 @@ class NodeOracle:
         return has_stalled or any(defect.harm > Harm.NONE for defect in node.defects)
 
     def _check_trial(self, node: Node) -> None:
+        if self._looks_slow(node) and " is slow " in self._avoided[node.name]:
+            return  # it is listed as a straggler, and not for an exception
         failed = [round for round in self._failed if node in _failing_nodes(round)]
         if failed and all(map(has_own_error, failed)) and set(node.defects) <= {round.cause for round in failed}:
             require(node in self._done_without, Rule.TRIAL, f"the list has {node}, without any progress elsewhere")
