@@ -2,10 +2,9 @@
 
 The newest usable checkpoints are kept, by age rather than by step. A bad checkpoint never counts as one of them, and
 the last usable one is always kept, like the durable one that a later attempt would resume from. The checkpoint that
-the current round resumed from is kept until the round has saved one itself, because a rank may still be reading it.
-If model replicas are compared, the fallback for the next mismatch
-is also kept (`certification.py`). On the durable tier these rules apply to each resilient function separately, because
-a resubmitted job runs through all of them.
+the current round resumed from is kept until the round has saved one itself, because a rank may still be reading it. If
+model replicas are compared, the fallback for the next mismatch is also kept (`certification.py`). On the durable tier
+these rules apply to each resilient function separately, because a resubmitted job runs through all of them.
 
 On the local tier, a checkpoint kept for its copies (`shard_replication.py`) takes the place of the second newest.
 There are thus more than two only while replication is in progress. With little room, the optional tier keeps
