@@ -85,7 +85,7 @@ class _LiveTensors:
             [child for each in self.modules for child in each._modules.values()],
             sum(len(each._state_dict_hooks) + len(each._state_dict_pre_hooks) for each in self.modules),
             [getattr(kind, name, None) for kind in self._classes for name in _STATE_METHODS],
-            [vars(each)[name] for each in self.modules for name in _STATE_METHODS if name in vars(each)],
+            [getattr(each, name) for each in self.modules for name in _STATE_METHODS if name in vars(each)],
         )
 
     def are_unchanged(self) -> bool:
