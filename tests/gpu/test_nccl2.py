@@ -1,5 +1,7 @@
 """Jobs with `ProcessGroupNCCL2`, which `nccl` means from torch 2.15 on: recovery, stragglers and hang diagnosis."""
 
+import re
+
 import pytest
 
 from perdure.protocol.host.versions import numbers
@@ -197,7 +199,8 @@ def test_a_network_error_is_no_hang_and_loses_no_step(launch_on_gpus, tmp_path):
     """The job is cold, so its processes exit as a user's do, here with a group that has not been destroyed."""
     job = recover(launch_on_gpus, tmp_path, ["network"])
     assert job.log("hang") == []
-    assert "network" in job.log("fault")[0]["text"]
+    # If the watcher sees the error before the interrupt does, it quotes NCCL's own warning.
+    assert re.search("network|NET/IB", job.log("fault")[0]["text"])
 
 
 @pytest.mark.parametrize("env", [{}, NCCL2], ids=["default", "nccl2"])

@@ -31,7 +31,15 @@ from .rules import Rule
 pytestmark = pytest.mark.slow
 
 SEEDS = range(6)
-FOUND_SEEDS = {2229: Exemption.SPENT_REQUEUE, 2282: None, 2487: None, 4219: None, 10198: None, 12224: None, 13148: None}
+FOUND_SEEDS = {
+    2229: Exemption.SPENT_REQUEUE,
+    2282: None,
+    2487: None,
+    4219: None,
+    10198: None,
+    12224: Exemption.SAME_ERROR,  # two nodes hang alike, long after the two filled GPUs that had ended this life
+    13148: None,
+}
 """Lives that have broken a rule, each with the reason if it needs a human. A new kind of incident changes them all."""
 SEARCHED_SEEDS = 10
 READ_ONLY = "a node cannot write checkpoints"
