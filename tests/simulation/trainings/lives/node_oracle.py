@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 
 from perdure.controller.core.state.budget import SAME_FAILURE_LIMIT
 from perdure.controller.core.state.commands import Log
+from perdure.controller.core.state.doubts import Reason
 from perdure.protocol.reports.node_health import Damage, HealthFinding, HealthUpdate, NodeHealth, Problem
 
 from ....exemptions import Exemption
@@ -80,10 +81,14 @@ class NodeOracle:
 
     def note_health(self, report: NodeHealth | HealthUpdate) -> None:
         node = self._by_name[report.agent]
+        shown_before = self._shown.get(node, Harm.NONE)
         down = [finding for finding in report.findings if finding.problem is Problem.LINK_DOWN]
         self._shown[node] = max(map(_harm_of_finding, report.findings), default=Harm.NONE)
         if len(down) == len(node.ports):
             self._shown[node] = Harm.STOPS
+        is_spare = self._previous is not None and node not in self._previous.nodes
+        if is_spare and self._shown[node] > max(shown_before, Harm.MINOR):
+            self.note_disturbance()  # for the job, a spare's fault begins when a health check shows it
         if isinstance(report, NodeHealth) and report.ports is not None:
             rates = [port.rate_gbps for port in report.ports]
             if rates != [FULL_RATE] * len(node.ports):
@@ -234,8 +239,9 @@ class NodeOracle:
         return has_stalled or any(defect.harm > Harm.NONE for defect in node.defects)
 
     def _check_trial(self, node: Node) -> None:
-        if self._looks_slow(node) and " is slow " in self._avoided[node.name]:
-            return  # it is listed as a straggler, and not for an exception
+        is_listed_as_slow = self._avoided[node.name].startswith(f"node {node.name} {Reason.STRAGGLER.text} (")
+        if is_listed_as_slow and self._looks_slow(node):
+            return
         failed = [round for round in self._failed if node in _failing_nodes(round)]
         if failed and all(map(has_own_error, failed)) and set(node.defects) <= {round.cause for round in failed}:
             require(node in self._done_without, Rule.TRIAL, f"the list has {node}, without any progress elsewhere")
