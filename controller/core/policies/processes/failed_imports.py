@@ -183,12 +183,17 @@ def _can_leave(job: JobState, nodes: Collection[str]) -> bool:
     return may_requeue or _have_spares(job, nodes, job.round.size)
 
 
+def _began_with_import(job: JobState) -> bool:
+    first = next(iter(job.round.faults.reports.values()), None)
+    return first is not None and is_import_error(first.fault)
+
+
 def awaits_other_nodes(job: JobState) -> bool:
     """Whether the abort of a failed round must wait, to learn whether the import fails on other nodes too."""
     reports = job.round.faults.reports
     if job.phase is not JobPhase.RUNNING or job.stop.holds or len(reports) >= job.round.size:
         return False
-    if not is_import_error(next(iter(reports.values())).fault):
+    if not _began_with_import(job):
         return False
     failed = job.failed_imports
     latest = next(reversed(reports.values()))
@@ -218,7 +223,8 @@ def leave_nodes_after_round(job: JobState, blame: RootCause) -> bool:
     if cause.kind is FaultKind.EXCEPTION and not is_import_error(cause):
         # The script has got past its imports, so one that fails later shows a further node without the mount.
         job.retries.exclusions = [each for each in job.retries.exclusions if each.symptom != IMPORT_SYMPTOM]
-    if not is_import_error(cause) or job.budget.too_many_faults(job.settings):
+    # A GPU that fails while the job waits for the other nodes becomes the root cause, but explains no failed import.
+    if not (is_import_error(cause) or _began_with_import(job)) or job.budget.too_many_faults(job.settings):
         return False
     failures = _failures_in_round(job)
     is_of_rank = _is_import_of_moved_rank(job, failures)

@@ -40,6 +40,7 @@ FOUND_SEEDS = {
     12224: Exemption.SAME_ERROR,  # two nodes hang alike, long after the two filled GPUs that had ended this life
     13148: None,
     13331: None,
+    14156: None,
 }
 """Lives that have broken a rule, each with the reason if it needs a human. A new kind of incident changes them all."""
 SEARCHED_SEEDS = 10
