@@ -10,12 +10,14 @@ Rules:
 2. The checkpoint daemons make the copy, so it needs no rank. They retry transient errors, and another holder takes
    over a shard that a node cannot copy. `save_timeout` limits the time without progress.
 3. While the job trains, the ranks' own writes come first, because both need the same space and bandwidth. A copy that
-   `save` has refused is repeated after a pause. A framework that writes `save` itself also repeats its own saves.
+   `save` has refused is repeated after a pause. After a failed commit, the copy keeps the shards that are there, adds
+   any others, and commits again. A framework that writes `save` itself also repeats its own saves.
 4. An ending job first lets its writer processes finish, also those of dead ranks. The agents then stop their ranks, and
    stay until no newer step is left to copy, `save` has refused a copy, or the deadline of a stop has passed. A second
    signal ends that wait.
 5. An agent that has just joined, or has yet to reconnect, may list shards of a better checkpoint on either tier. An
-   ending job waits for that list, but leaves at least half of a stop's time for the copy.
+   ending job waits for that list as long as a round would, within the deadline of a stop. If it has an older step to
+   copy, it begins that copy after INVENTORY_S or half of a stop's time, and waits for the list again afterwards.
 """
 
 from ....protocol.checkpoints import Tier
@@ -23,9 +25,11 @@ from ....protocol.exit_codes import ExitCode
 from ....protocol.host.text import counted
 from ....protocol.log_events.checkpoints import CatchUpEvent, FinalCopyEvent
 from ....protocol.progress import is_log_due
+from ..agents import links
 from ..policies.stops import stop_deadline
 from ..saves import last_step, orders, retention
 from ..saves.after_fault import write_policy
+from ..saves.resume import resume_wait
 from ..saves.safety import Loss, safe_step
 from ..saves.tiers import copy_choice, durable_copy
 from ..saves.tracking import outcomes
@@ -48,7 +52,7 @@ LONGEST_PAUSE_S = 160.0
 """The pause after a failed copy doubles between these bounds."""
 
 INVENTORY_S = 10.0
-"""How long an ending job waits for an agent to list its shards."""
+"""How long the copy of an older step waits for an agent to list its shards."""
 
 
 def is_needed(job: JobState) -> bool:
@@ -67,9 +71,7 @@ def advance(job: JobState) -> bool:
     # A stop has already waited for these writes, as far as its deadline allows.
     elif is_ending and job.stop.request is None and write_policy.carry_last_writes(job):
         return True
-    if copy.phase is CopyPhase.LISTING:
-        return _await_lists(job)
-    if copy.is_active:
+    if copy.is_active and copy.phase is not CopyPhase.LISTING:
         return _supervise(job)
     if is_ending:
         return not job.saves.carried and _begin_final_copy(job)
@@ -165,12 +167,13 @@ def _has_lost_writer(job: JobState, record: CheckpointRecord) -> bool:
 def _begin_final_copy(job: JobState) -> bool:
     """Copy the newest checkpoint that `save` lacks, or else dismiss the agents."""
     copy = job.copy
-    if _may_learn_of_better(job):
-        copy.phase = CopyPhase.LISTING
-        _restart_clock(job)
-        job.touch_all()
-        return True
     record = copy_choice.choose(job)
+    if _may_learn_of_better(job, record):
+        if copy.listing_began is None:
+            copy.listing_began = job.now
+        until = _listing_deadline(job, copy.listing_began, record)
+        if job.now < until:
+            return _await_lists(job, until)
     if record is not None and copy.refusal is None:
         return _begin(job, record)
     if record is not None and job.code not in NO_COPY_CODES:  # for the job's last line
@@ -189,29 +192,33 @@ def _begin_final_copy(job: JobState) -> bool:
     return True
 
 
-def _may_learn_of_better(job: JobState) -> bool:
+def _may_learn_of_better(job: JobState, best: CheckpointRecord | None) -> bool:
     """Whether a missing agent or inventory may give the ending job a newer step to copy, or change its exit code."""
-    if job.copy.refusal is not None or job.copy.is_listing_overdue:
+    if job.copy.refusal is not None:
         return False
-    if last_step.may_be_unreported(job) and copy_choice.choose(job) is None:
+    if last_step.may_be_unreported(job) and best is None:
         return True
     if not job.awaits_inventory:
         return False
     newest = next(iter(copy_choice.candidates(job)), None)
-    return newest is not None and not newest.local_is_good(job.daemons.remaining)
+    return newest is not best
 
 
-def _await_lists(job: JobState) -> bool:
-    copy = job.copy
-    until = copy.began + INVENTORY_S
-    if job.stop.request is not None:
-        until = min(until, (copy.began + stop_deadline.of_final_copy(job, None)) / 2)
-    copy.is_listing_overdue = job.now >= until
-    if _may_learn_of_better(job):
-        _wait_until(job, until)
+def _listing_deadline(job: JobState, began: float, best: CheckpointRecord | None) -> float:
+    """Return when the wait for the agents' lists ends. best: the checkpoint whose copy that wait delays."""
+    if best is None:
+        until = began + resume_wait.INVENTORY_TIMEOUT_S
+        return until if job.stop.request is None else min(until, job.stop.until)
+    until = began + INVENTORY_S
+    return until if job.stop.request is None else min(until, (began + stop_deadline.of_final_copy(job, None)) / 2)
+
+
+def _await_lists(job: JobState, until: float) -> bool:
+    _wait_until(job, until)
+    if job.copy.phase is CopyPhase.LISTING:
         return False
-    copy.phase = CopyPhase.IDLE
-    job.disarm(Timer.COPY)
+    job.copy.phase = CopyPhase.LISTING
+    job.touch_all()
     return True
 
 
@@ -250,7 +257,7 @@ def _supervise(job: JobState) -> bool:
             return _end(job, record)
         if has_news and not job.daemons.remaining:
             copy.fail("no agent is left to commit it")
-    elif has_news and _is_obsolete(job, record):
+    elif record.durable.state is TierState.COMMITTED or (has_news and _is_obsolete(job, record)):
         return _end(job, record)
     elif has_news:
         _reassign_lost(job, record)
@@ -292,7 +299,8 @@ def _order_all(job: JobState, record: CheckpointRecord) -> None:
     may_be_written = was_begun or (job.is_of_round(record.save) and record.alone is not Tier.LOCAL)
     copy.follows_writers = copy.is_final and may_be_written  # an earlier copy begins only after the writers' reports
     copy.phase = CopyPhase.COPYING
-    retention.reopen(job, record.save, Tier.DURABLE)
+    if record.durable.state is not TierState.COMMIT_FAILED:
+        retention.reopen(job, record.save, Tier.DURABLE)
     job.round.checkpoints.awaited.pop(record.save, None)
     if copy.is_final:
         job.saves.tallies[Tier.DURABLE].note(record.function, record.step, tried=record.ours)
@@ -309,11 +317,11 @@ def _reassign_lost(job: JobState, record: CheckpointRecord) -> None:
 
 
 def _end(job: JobState, record: CheckpointRecord) -> bool:
-    """Withdraw the orders. An ordered commit remains, because it may yet succeed."""
+    """Withdraw the orders. A complete checkpoint remains, because this attempt or the next may yet commit it."""
     copy = job.copy
-    if copy.phase is CopyPhase.COPYING and not record.is_committed:
+    if copy.phase is CopyPhase.COPYING and not record.durable.complete:
         retention.drop(job, record, Tier.DURABLE)
-    if record.durable.state is TierState.COMMIT_FAILED:
+    if copy.phase is CopyPhase.COMMITTING and record.durable.state is TierState.COMMIT_FAILED:
         copy.fail("its commit has failed")
     copy.phase = CopyPhase.IDLE
     copy.orders = {}
@@ -346,6 +354,9 @@ def _deadline(job: JobState) -> tuple[float, str]:
     limits = [(since + settings.save_timeout, f"in time (save_timeout={settings.save_timeout:g})")]
     if copy.is_final and job.stop.request is not None:
         until = stop_deadline.of_final_copy(job, copy.advanced_at)
+        # The copy may have finished meanwhile, and the agents cannot be dismissed before they have reconnected.
+        if copy.has_outlasted_controller and job.awaits_reconnection:
+            until = max(until, copy.began + links.RETURN_S)
         limits.append((until, f"before the deadline of the stop (preempt_time={settings.preempt_time:g})"))
     return min(limits)
 
@@ -388,4 +399,5 @@ def _restart_clock(job: JobState) -> None:
 def on_failover(job: JobState) -> None:
     """Restart the copy's deadlines, which are on the previous controller's clock."""
     _restart_clock(job)
+    job.copy.listing_began = None
     job.copy.has_outlasted_controller = True

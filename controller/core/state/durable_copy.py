@@ -48,8 +48,8 @@ class DurableCopy(msgspec.Struct):
     """Why the latest copy has failed."""
     pause_s: float = 0.0
     """The latest pause after a failed copy; 0 once a copy has succeeded."""
-    is_listing_overdue: bool = False
-    """Whether the wait in LISTING has expired, so that it does not begin again."""
+    listing_began: float | None = None
+    """When the ending job first waited in LISTING. All such waits count from then."""
     refusal: str | None = None
     """Why the job ends without a further copy."""
     inherited_step: int = 0

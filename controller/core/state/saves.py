@@ -54,7 +54,7 @@ class TierState(str, Enum):
     """An agent has been ordered to give the checkpoint its final name."""
     COMMITTED = "committed"
     COMMIT_FAILED = "commit_failed"
-    """No agent could commit the checkpoint. Its shards remain."""
+    """No agent could commit the checkpoint. Its shards remain, and a copy may complete it again."""
     REPLACED = "replaced"
     """Another checkpoint of the same step has taken over the final name."""
     ABANDONED = "abandoned"
@@ -74,7 +74,7 @@ TIER_TRANSITIONS: dict[TierState, set[TierState]] = {
     _S.QUEUED: {_S.COMMITTING, _S.COMMITTED, _S.DISCARDED, _S.DELETED},
     _S.COMMITTING: {_S.COMMITTED, _S.COMMIT_FAILED, _S.DISCARDED, _S.DELETED},
     _S.COMMITTED: {_S.REPLACED, _S.RETIRED, _S.DELETED},
-    _S.COMMIT_FAILED: {_S.COMMITTED, _S.DISCARDED, _S.DELETED},
+    _S.COMMIT_FAILED: {_S.COMPLETE, _S.COMMITTED, _S.DISCARDED, _S.DELETED},
     _S.REPLACED: {_S.COMMITTED, _S.DISCARDED, _S.DELETED},
     _S.ABANDONED: {_S.DELETED},
     _S.DISCARDED: {_S.DELETED},

@@ -55,7 +55,8 @@ def _can_be_copied(job: JobState, record: CheckpointRecord) -> bool:
     if job.is_save_frameworks and not record.is_untracked:
         return False  # the framework's tracker file would name a checkpoint that it cannot load
     # A damaged copy in `save` is kept for diagnosis, and has the same ID.
-    if (durable.complete or durable.bad) and not durable.dropped:
+    is_written = durable.complete and durable.state is not TierState.COMMIT_FAILED
+    if (is_written or durable.bad) and not durable.dropped:
         return False
     # A job that has only loaded an earlier step must not make it the newest one in `save`.
     is_rollback_pending = job.training.record is not None and job.training.record.pending is not None

@@ -41,7 +41,7 @@ def take(job: JobState, report: SaveReport, agent: AgentRecord) -> CheckpointRec
             retention.drop_again(job, report)
         return None
     copy.advanced_at = job.now
-    if report.event is SaveEvent.PROGRESS or record.durable.dropped:
+    if report.event is SaveEvent.PROGRESS or record.durable.dropped or record.is_committed:
         return None
     del pending[report.rank]
     if not pending:
@@ -51,9 +51,10 @@ def take(job: JobState, report: SaveReport, agent: AgentRecord) -> CheckpointRec
         copy.failed_on.add((report.rank, agent.node))
         assign(job, record, report.rank, f"shard {report.rank} on {agent.node}: {report.why}")
         return None
+    if report.rank not in record.durable.digests:
+        record.durable.nbytes += report.nbytes
     record.durable.digests[report.rank] = report.digest
-    record.durable.nbytes += report.nbytes
-    if len(record.durable.digests) < record.world_size:
+    if copy.orders or copy.failure is not None:
         return None
     record.durable.seconds = job.now - copy.began
     copy.phase = CopyPhase.COMMITTING

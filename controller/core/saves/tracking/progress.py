@@ -76,6 +76,9 @@ def _advanced(job: JobState, report: SaveReport) -> None:
     # A late progress report must not revive a write that has ended.
     if is_settled or record_limits.was_deleted(job, save, tier):
         return
+    # A fault may end the write without any further report.
+    if tier is outcomes.storing_tier(job) and save not in job.round.standbys.ranks:
+        outcomes.note_begun(job, save)
     write = transfers.writes.setdefault((save, tier), Write())
     if report.staged is None:
         write.unconfirmed.discard(report.rank)

@@ -82,6 +82,59 @@ def test_a_failed_copy_is_repeated_with_the_newest_checkpoint():
     assert Mentions("step 20", "EACCES") in job.logged("catch_up")
 
 
+def refuse_commit(job):
+    for agent in job.nodes:
+        (order,) = job.orders(agent).commit
+        job.report_saves(agent, job.save_report(order.save, SaveEvent.COMMIT_FAILED, DURABLE, why="EACCES"))
+    return job
+
+
+def uncommitted():
+    job = trained()
+    job.written(20, LOCAL)
+    job.written(20, DURABLE)
+    return refuse_commit(job)
+
+
+def test_a_failed_commit_is_withdrawn_and_repeated_until_it_succeeds():
+    job = uncommitted()
+    nbytes = job.state.saves.records[job.save(20)].durable.nbytes
+    assert (copies(job, "n0"), job.orders("n0").commit) == ([(20, 0)], ())
+    answer(job, "n0")
+    assert not job.orders("n0").commit
+    answer(job, "n1")
+    assert copies(refuse_commit(job), "n0") == []
+    job.do(Tick(), 10.0)
+    assert not store(job).extra_kind
+    assert (safe_step(job.state, Loss.JOB), job.pruned("n0", DURABLE)) == (20, [])
+    assert job.state.saves.records[job.save(20)].durable.nbytes == nbytes
+
+
+def test_a_failed_copy_leaves_the_shards_of_a_failed_commit_to_the_next_attempt():
+    job = fail(uncommitted())
+    answer(job, "n0", SaveEvent.FAILED, "EACCES")
+    (sweep,) = (each for each in job.orders("n0").sweep if each.tier is DURABLE)
+    assert (sweep.keep, job.pruned("n0", DURABLE)) == ((job.save(20),), [])
+
+
+def test_a_late_success_of_a_failed_commit_ends_the_copy():
+    job = uncommitted()
+    written = job.orders("n0").copy[0].report(SaveEvent.WRITTEN)
+    answer(job, "n1")
+    job.report_saves("n0", job.save_report(job.save(20), SaveEvent.COMMITTED, DURABLE), written)
+    assert (job.state.copy.is_active, safe_step(job.state, Loss.JOB)) == (False, 20)
+
+
+def test_a_step_is_due_from_the_first_report_of_its_progress():
+    job = trained(is_for_save=False)
+    job.only_local(25)
+    job.restart()
+    assert copies(job, "n0") == []
+    job.report_saves("n1", job.save_report(job.save(25), SaveEvent.PROGRESS, DURABLE, 1))
+    job.restart()
+    assert copies(job, "n0") == [(25, 0)]
+
+
 def test_a_copy_that_has_lost_its_shards_delays_no_other():
     job = missed(replicated(replacement_timeout=600))
     job.silent("n1")
@@ -206,7 +259,8 @@ def test_the_final_copy_waits_for_the_inventory_of_a_returning_node(is_listed):
     job.state.roster.without_inventory.add(agent)
     job.stop()
     job.fault("n0/0")
-    assert job.order("n0").awaits_copy
+    job.do(Tick(), 20.0)
+    assert job.order("n0").awaits_copy, "the wait delays no other copy"
     if is_listed:
         job.do(InventoryReceived("n1", "tcp://n1", (job.save_report(save, SaveEvent.WRITTEN, LOCAL, 1, "host1"),)))
         store(job)
@@ -236,6 +290,45 @@ def test_an_agent_that_misses_a_failover_leaves_a_stop_time_to_copy_an_older_ste
     job.attach("n0")
     job.do(Tick(), 5.0)
     assert copies(job, "n0") == [(18, 0), (18, 1)]
+
+
+def test_an_agent_that_returns_during_the_older_copy_still_gets_its_step_copied():
+    job = replicated(preempt_time=20)
+    job.only_local(19)
+    job.stop()
+    job.fault("n0/0")
+    job.do(Opened("job", 1, 2, 2, job.settings))
+    job.attach("n0")
+    job.do(Tick(), 10.0)
+    delete(job)
+    job.attach("n1")
+    assert [store(job).save.step, store(job).save.step] == [18, 19]
+
+
+def test_a_list_that_follows_the_older_copy_still_gets_its_step_copied():
+    job = replicated(is_for_save=False, preempt_time=60)
+    job.only_local(19)
+    job.stop()
+    replace_agent(job, "n1")
+    while not copies(job, "n0"):
+        job.wait()
+    assert store(job).save.step == 18
+    job.do(Tick(), 5.0)
+    job.stock["n1"] = [job.save_report(job.save(19), SaveEvent.WRITTEN, LOCAL, 1, "host1")]
+    job.take_stock("n1")
+    assert store(job).save.step == 19
+
+
+def test_a_copy_that_has_finished_during_a_failover_is_committed_after_the_deadline():
+    job = trained(preempt_time=10)
+    job.stop()
+    job.fault("n0/0")
+    written = {agent: job.orders(agent).copy[0].report(SaveEvent.WRITTEN) for agent in job.nodes}
+    wall = job.state.began_wall + job.now - job.state.began
+    job.do(Opened("job", 1, 2, 2, job.settings, wall=wall + 12.0))
+    for agent, report in written.items():
+        job.do(Attached(job.hello(agent, saves=(report,))))
+    assert [order.save.step for order in job.orders("n0").commit] == [18]
 
 
 def test_a_stop_during_a_failover_copies_a_checkpoint_that_the_agents_report_afterwards():
