@@ -5,7 +5,8 @@ is a failover, and must continue that journal. But a continued attempt ignores a
 `ckpt_step` and `save`.
 
 Rules:
-1. An unchanged command always continues the journal, because restarted pods repeat their command.
+1. An unchanged command continues the journal, because restarted pods repeat their command. It does not if the attempt's
+   checkpoints are out of sight, because only a new attempt waits for them (`core/agents/missing_save.py`).
 2. Otherwise the launch first listens for agents without accepting any. One agent that an
    earlier controller has accepted shows that the attempt is alive.
 3. The attempt was killed if new agents have replaced all of its own, or if none has called within `heartbeat_timeout`.
@@ -64,16 +65,29 @@ class Listening(NamedTuple):
     advertise: str
 
 
-def archive_if_killed(directory: RunDirectory, launch: Launch, listening: Callable[[], Listening]) -> str | None:
-    """Apply the rules to the unfinished attempt, and return why it was archived, if so. The caller holds the lease."""
+def archive_if_killed(
+    directory: RunDirectory,
+    launch: Launch,
+    listening: Callable[[], Listening],
+    lacks_checkpoints: Callable[[tuple[str, ...]], bool],
+) -> str | None:
+    """Apply the rules to the unfinished attempt, and return why it was archived, if so. The caller holds the lease.
+
+    Args:
+        lacks_checkpoints: Tells whether none of the given directories shows a checkpoint.
+    """
     earlier = Job()
     try:
         require_own_journal(directory.journal, launch.job)
         replay(directory.journal, earlier)
     except JournalError:
         return None  # the controller decides about a journal that it cannot continue
-    changed = changed_values(earlier.state, launch)
-    if not changed:
+    committed = earlier.state.committed_step
+    if changed := changed_values(earlier.state, launch):
+        difference = f"a new launch has changed {', '.join(changed)}"
+    elif committed is not None and lacks_checkpoints((committed.home, *committed.others)):
+        difference = f"this node finds no checkpoint in {committed.home}"
+    else:
         return None
     heartbeats = read_heartbeats(directory.path)
     try:
@@ -83,7 +97,7 @@ def archive_if_killed(directory: RunDirectory, launch: Launch, listening: Callab
     # Locks may not exclude other nodes, so the agents may have started a failover controller meanwhile.
     if is_alive or read_heartbeats(directory.path) != heartbeats:
         return None
-    reason = f"attempt {directory.unfinished_attempt()} was killed, and a new launch has changed {', '.join(changed)}"
+    reason = f"attempt {directory.unfinished_attempt()} was killed, and {difference}"
     directory.rotate_finished(JobEnd(ExitCode.CONTROLLER_LOST, reason, reason, time.time(), agents_rejoin=True))
     return reason
 

@@ -42,7 +42,7 @@ from ...protocol.host.interfaces import NoSuchInterface, address_of_interface
 from ...protocol.host.limited_reads import FileTooLarge, read_limited
 from ...protocol.log_events.job import LimitsEvent, SettingEvent, SettingsEvent
 from ...protocol.log_events.processes import FailoverControllerEvent, LeaseEvent, ReplacedEvent
-from ...protocol.names import are_random_ids
+from ...protocol.names import AgentName, are_random_ids
 from ...protocol.run_files.changed_settings import read_changed
 from ...protocol.run_files.endpoint import Endpoint, EndpointError
 from ...protocol.run_files.keys import JobKeys, KeysError, create_keys, keys_from_environment
@@ -50,6 +50,7 @@ from ...protocol.run_files.step_files import StepFiles
 from ...protocol.run_files.verdict import AFTER_JOINING, RESTARTED, YIELDED, JobEnd
 from ...protocol.settings import LOCAL, SAVE, Settings
 from ...protocol.transport.wire import WireError, own_address, split_address
+from ...worker_runtime.agent.checkpoint_watch import look_for_checkpoints
 from .. import configuration, early_signals
 from ..printing import print_note
 from . import joining
@@ -189,7 +190,7 @@ def _check_new_attempt(args: argparse.Namespace, chosen: configuration.Configura
 def _archive_killed_attempt(
     args: argparse.Namespace, chosen: configuration.Configuration, job: str, directory: RunDirectory
 ) -> None:
-    """Make way for a new attempt if this launch finds a killed one with another command (`controller/relaunch.py`)."""
+    """Make way for a new attempt if this launch cannot continue a killed one (`controller/relaunch.py`)."""
     attempt = directory.unfinished_attempt()
     if not directory.is_unfinished or attempt < scheduled_attempt(os.environ.get):
         return
@@ -202,7 +203,12 @@ def _archive_killed_attempt(
         host, advertised = _addresses(args, chosen.settings, directory, attempt)
         return Listening(_job_keys(args, directory), host, args.port, advertised)
 
-    if reason := archive_if_killed(directory, launch, listening):
+    def lacks_checkpoints(directories: tuple[str, ...]) -> bool:
+        if not args.of_launch:
+            return False  # a host without ranks may not mount them
+        return within(TRIAL_S, lambda: not look_for_checkpoints(AgentName(""), directories).is_found, late=False)
+
+    if reason := archive_if_killed(directory, launch, listening, lacks_checkpoints):
         print_note("controller", f"{reason}; beginning a new attempt")
         _check_new_attempt(args, chosen, directory)
 

@@ -12,6 +12,7 @@ a file looks like that of a program with one more function, so the next attempt'
 
 import os
 import re
+from collections.abc import Mapping
 from contextlib import suppress
 from datetime import datetime
 from pathlib import Path
@@ -21,6 +22,7 @@ from msgspec.structs import replace
 
 from ...protocol.exit_codes import ExitCode
 from ...protocol.host.limited_reads import limited_lines, read_limited
+from ...protocol.host.ownership import in_pod
 from ...protocol.log_events.processes import JournalEvent
 from ...protocol.run_files.step_files import KILLED, STEP_DIRECTORY
 from ...protocol.run_files.verdict import JobEnd
@@ -29,10 +31,11 @@ from ..core.policies.results.stored_cases import REJECTED_RESULT_CODES
 from ..core.state.editions import Edition
 from ..core.state.job_state import JobState
 from ..core.state.retries import AttemptCarryover, Retries
+from ..core.state.training import CommittedStep
 from ..log.logbook import Logbook
 from .format import JournalError
 from .journal import read_header, read_records
-from .run_directory import COUNTS, VERDICT, RunDirectory
+from .run_directory import COUNTS, VERDICT, RunDirectory, scheduled_attempt
 
 REQUEUE_CODES = (ExitCode.REQUEUE, ExitCode.CONTROLLER_LOST)
 """Exit codes after which the next attempt continues the retry count: the attempt asked to be requeued, or all its
@@ -57,8 +60,33 @@ def encode_counts(state: JobState) -> bytes:
     return encode_readable(StoredCounts(past, framework_saved=framework_saved, knows_stops=True))
 
 
-def past_of(directory: RunDirectory, logbook: Logbook) -> AttemptCarryover:
+def past_of(directory: RunDirectory, logbook: Logbook, environ: Mapping[str, str] = os.environ) -> AttemptCarryover:
     """Return the state that this attempt inherits from earlier attempts."""
+    return replace(_counts_of(directory, logbook), committed=_step_for_requeue(directory, environ))
+
+
+def _step_for_requeue(directory: RunDirectory, environ: Mapping[str, str]) -> CommittedStep | None:
+    """Return the step that the previous attempt has committed, if this one is its requeue."""
+    attempt = directory.last_attempt()
+    with suppress(OSError, msgspec.MsgspecError):
+        if attempt is not None and _is_requeue(attempt, environ):
+            counts = attempt / COUNTS
+            return decode_versioned(read_limited(counts), StoredCounts, counts).past.committed
+    return None
+
+
+def _is_requeue(previous: Path, environ: Mapping[str, str]) -> bool:
+    """Whether this launch must continue the attempt in `previous`, unlike one by which a person may start over."""
+    end = JobEnd.read(previous / VERDICT)
+    if end is None or end.code in REQUEUE_CODES or os.path.exists(previous / STEP_DIRECTORY / KILLED):
+        return True
+    if scheduled_attempt(environ.get) > 1:
+        return not end.completes_training  # a requeued batch script may run one training after another
+    # A pod cannot tell its return after an eviction from a new launch, and only starting over would lose steps.
+    return end.code == ExitCode.TERMINATED and in_pod(environ)
+
+
+def _counts_of(directory: RunDirectory, logbook: Logbook) -> AttemptCarryover:
     last_attempt = directory.last_attempt()
     try:
         end = JobEnd.read(last_attempt / directory.verdict.name) if last_attempt is not None else None

@@ -96,7 +96,7 @@ def describe_incidents(setbacks: Sequence[IncidentCost], run_dir: str) -> tuple[
     def advise(setback: IncidentCost) -> tuple[Remedy, str]:
         cause = _cause(setback)
         if cause is None:
-            return Remedy.INVESTIGATE, "find out why the scheduler ended all processes"
+            return Remedy.INVESTIGATE, "find out what ended all processes"
         if _is_injected(setback, cause):
             return Remedy.NONE, "none: the fault was injected"
         if _has_node_returned(setback):

@@ -12,8 +12,10 @@ from rich.console import Console, RenderableType
 from rich.table import Table
 from rich.text import Text
 
+from ...protocol.faults import FaultKind
 from ...protocol.host.text import counted, shortened
 from ..log.lines import one_line
+from ..model.incidents import ATTEMPT_LOST
 from ..model.types import SEVERITY, HealthState, Incident, JobModel
 from .words import date_and_time, duration
 
@@ -119,4 +121,9 @@ def incident_cost(incident: Incident) -> str:
         cost = "not caught up"
     else:
         cost = duration(incident.cost_s)
-    return cost if incident.lost_steps is None else f"{cost}, {counted(incident.lost_steps, 'step')}"
+    if incident.lost_steps is None:
+        return cost
+    steps = counted(incident.lost_steps, "step")
+    if incident.rank is None and incident.kind in (ATTEMPT_LOST, FaultKind.AGENT_LOST.value):
+        steps = f"at least {steps}"  # no process was left to report the steps since the last record
+    return f"{cost}, {steps}"

@@ -25,7 +25,7 @@ from perdure.controller.model.types import Health, Reason
 from perdure.controller.monitor import SPARES_INTERVAL_S, JobMonitor
 from perdure.controller.views.status import status_record, status_screen
 from perdure.controller.views.summary import summary
-from perdure.controller.views.terminal import console_for, render
+from perdure.controller.views.terminal import console_for, incident_cost, render
 from perdure.protocol.checkpoints import SaveEvent, SaveId, SaveReport, Tier
 from perdure.protocol.control.script_requests import TrainingPhase
 from perdure.protocol.reports.round_progress import LongPass, Pass, RanksStopped, RoundProgress
@@ -466,6 +466,8 @@ def test_a_job_that_is_killed_and_started_again_counts_from_its_last_live_status
     (incident,) = record["incidents"]
     assert (incident["summary"], incident["node"]) == ("all processes were lost, and the job was started again", "")
     assert (incident["lost_steps"], incident["began"]) == (100, pytest.approx(killed_at, abs=0.01))
+    assert incident_cost(job.model().incidents[0]).endswith("at least 100 steps")
+    assert "scheduler" not in incident["action"]
     assert record["goodput"]["seconds"]["waiting"] == pytest.approx(0.5 + 100.0, abs=0.01)
 
 

@@ -1,8 +1,8 @@
 """Keeps a requeued job from starting over when its checkpoints are out of sight, as after the loss of a mount.
 
 Rules:
-1. Each attempt passes its newest committed step on (`JobState.past`). That binds only a requeue, which has the same
-   edition, and only if that saves to the same directory.
+1. Each attempt passes its newest committed step on (`JobState.past`). That binds only a requeue (`journal/counts.py`)
+   that has the same command, and saves to the same directory. Whether it keeps the code does not matter.
 2. Such a job begins no round until an agent has seen a checkpoint there, of any step. Until then the checkpoint daemons
    leave the directory alone, because one that they had created would be in the way of the real one.
 3. As in an outage, the job waits for `forming_timeout`, and then asks for another requeue, whose nodes may have the
@@ -17,6 +17,8 @@ from ....protocol.log_events.checkpoints import TrainingEvent
 from ..saves.ownership import training
 from ..state.job_state import JobState
 from ..state.training import CommittedStep
+
+_STARTING_OVER = "to start over, use another --run-dir"
 
 
 def awaited(job: JobState) -> CommittedStep | None:
@@ -54,6 +56,8 @@ def on_sighting(job: JobState, sighting: CheckpointSighting) -> None:
     if not job.training.has_logged_missing:
         job.training.has_logged_missing = True
         plan = f"waiting for the storage, for up to {job.settings.forming_timeout:g} s (forming_timeout)"
+        if not sighting.error:
+            plan += f"; {_STARTING_OVER}"
         job.log(TrainingEvent(f"{_describe(job, committed)}; {plan}", level="warning"))
 
 
@@ -66,11 +70,11 @@ def note_formed(job: JobState) -> None:
 
 
 def _binds(job: JobState, committed: CommittedStep) -> bool:
-    return (committed.edition, committed.home) == (job.editions.id, job.save_directory)
+    return committed.home == job.save_directory and job.editions.first_command in committed.commands
 
 
 def end_job(job: JobState, committed: CommittedStep) -> bool:
-    fix = "check its mount or restore it; to start over, use another --run-dir"
+    fix = f"check its mount or restore it; {_STARTING_OVER}"
     if _outage(job) is not None:
         fix = "check the storage, and run the same command again"
     reason = f"{_describe(job, committed)}, so nothing was trained: {fix}"

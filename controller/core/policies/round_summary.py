@@ -88,6 +88,8 @@ def _log_recovered(job: JobState, old: RoundState, new: RoundState, reserves: in
         brief += f"; the root cause is a rejected result of rank {cause.rank}"
         if blame.companions:
             brief += f"; {others[0]}"
+    elif _has_lost_all_agents(old):
+        brief += "; all processes were lost"
     elif blame.companions:
         brief += f"; the root cause is rank {cause.rank}; {others[0]}"
     if old.hang.holds_advice and cause.fault.kind in HANGS:
@@ -107,6 +109,11 @@ def _log_recovered(job: JobState, old: RoundState, new: RoundState, reserves: in
             cause=_clauses(described, *others),
         )
     )
+
+
+def _has_lost_all_agents(round: RoundState) -> bool:
+    """Whether every rank of `round` has ended with its agent, so that none of them is the root cause."""
+    return sum(report.fault.kind is FaultKind.AGENT_LOST for report in round.faults.reports.values()) == round.size
 
 
 def _is_in_process(job: JobState, old: RoundState, new: RoundState) -> bool:

@@ -51,6 +51,18 @@ class Editions(msgspec.Struct):
     def id(self) -> int:
         return 0 if self.current is None else self.current.id
 
+    @property
+    def commands(self) -> tuple[str, ...]:
+        """The digests of the agents' commands."""
+        return () if self.current is None else tuple(launch.digest for launch in self.current.launches)
+
+    @property
+    def first_command(self) -> str | None:
+        """The first of `commands`, which decides whether a launch repeats an earlier one."""
+        if self.current is None or not self.current.launches:
+            return None
+        return self.current.launches[0].digest
+
     def next_id(self, wall_s: float) -> int:
         """Return the ID of an edition that begins at the Unix time `wall_s`."""
         return max(round(1000 * wall_s), self.id + 1)

@@ -580,7 +580,7 @@ class JobState(msgspec.Struct):
             simulated=self.chaos.has_simulated,
             cases=cases,
             edition=self.editions.for_next_attempt,
-            committed=self._committed,
+            committed=self.committed_step,
             unstored_stops=unstored_stops,
             stop_s=self.speeds.next_stop_s,
             is_measured=self.speeds.is_measured,
@@ -593,21 +593,21 @@ class JobState(msgspec.Struct):
         return self.settings.save or self.settings.trainer_save_dir
 
     @property
-    def _committed(self) -> CommittedStep | None:
+    def committed_step(self) -> CommittedStep | None:
+        """The newest step in `save`, which a requeue will look for."""
         known = self.training.committed
         home = self.training.first_directory
-        edition = self.editions.for_next_attempt
-        if home is None or edition is None:
+        if home is None:
             return known
         candidates: list[CommittedStep] = []
         # The records show which of perdure's checkpoints are left. It never deletes the framework's last one.
         if known is not None and known.is_frameworks:
-            candidates.append(replace(known, edition=edition.id))
+            candidates.append(known)
         good = [record for record in self.saves.records.values() if record.durable_is_good]
         steps = [record.step for record in good if not self.training.abandons(record)]
         if steps and self.settings.save is not None:
             others = () if self.settings.save == home else (self.settings.save,)
-            candidates.append(CommittedStep(max(steps), edition.id, home, others))
+            candidates.append(CommittedStep(max(steps), home, self.editions.commands, others))
         return max(candidates, key=lambda committed: committed.step, default=None)
 
     @property

@@ -67,7 +67,7 @@ class AttemptCarryover(msgspec.Struct, frozen=True, omit_defaults=True):
     benched: the nodes that are doubted for `Reason.SAT_OUT`, the latest first.
     deadlock: the latest proven deadlock, unless the training has passed its step.
     edition: the files that the job has taken, unless the next attempt takes the present ones.
-    committed: the newest step in `save`.
+    committed: the newest step in `save`. Only a requeue inherits it.
     has_retried_memory: one of the consecutive retries was for OOM kills on several nodes.
     """
 
@@ -105,7 +105,6 @@ class AttemptCarryover(msgspec.Struct, frozen=True, omit_defaults=True):
             unfinished_stop_s=self.unfinished_stop_s,
             unstored_stops=self.unstored_stops,
             edition=self.edition,
-            committed=self.committed,
         )
 
     @property

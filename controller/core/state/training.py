@@ -17,13 +17,14 @@ class CommittedStep(msgspec.Struct, frozen=True, omit_defaults=True):
     """The newest step that a job has committed; see `agents/missing_save.py`.
 
     home: `JobState.save_directory` in the job's first function.
+    commands: The `Launch.digest` of each command that has run the job.
     others: Further directories from which the job may resume.
     is_frameworks: The framework has written it.
     """
 
     step: int
-    edition: int
     home: str
+    commands: tuple[str, ...] = ()
     others: tuple[str, ...] = ()
     is_frameworks: bool = False
 

@@ -6,7 +6,10 @@ import signal
 import pytest
 
 from ...mentions import Mentions
+from ...warm import run_warm
 from ..cluster import reserves
+from ..harness import PERDURE
+from ..processes import kill_all_with
 from .test_replication_alone import TRAINER as ENDLESS
 from .test_unwritable_node import TRAINER, steps_of
 
@@ -41,16 +44,32 @@ def test_a_spare_replaces_a_node_that_sees_another_directory(launch, tmp_path, n
     assert not list(shared.glob("save/.perdure-marker-*"))
 
 
-def test_a_requeued_job_waits_for_its_save_and_does_not_create_it(launch, tmp_path):
+def warn(job):
+    job.signal_agent(signal.SIGUSR1)
+    assert job.wait_end() == 75
+
+
+def stop_for_requeue(job):
+    assert run_warm([PERDURE, "stop", "--requeue", "--run-dir", job.run_dir], torch=False).returncode == 0
+    assert job.wait_end() == 75
+
+
+def kill(job):
+    job.wait_for(lambda: '"committed"' in (job.run_dir / "retries.json").read_text(), "the stored counts")
+    kill_all_with(job.mark)
+    job.wait_end()
+
+
+@pytest.mark.parametrize("end", [pytest.param(warn, marks=pytest.mark.release), stop_for_requeue, kill])
+def test_a_requeued_job_waits_for_its_save_and_does_not_create_it(launch, tmp_path, end):
     save = tmp_path / "save"
     job = launch(ENDLESS, nproc=1, save=save, save_interval=5, most_recent_k=2)
     job.wait_log("checkpoint")
-    job.signal_agent(signal.SIGUSR1)
-    assert job.wait_end() == 75
+    end(job)
     step = int((save / "latest_checkpointed_iteration.txt").read_text())
     save.rename(tmp_path / "unmounted")
     job.start()
-    assert job.wait_log("training", "waiting")["text"] == Mentions(f"step {step}", str(save))
+    assert job.wait_log("training", "waiting")["text"] == Mentions("committed step", str(save))
     assert not save.exists()
     (tmp_path / "unmounted").rename(save)
     assert job.finish() == 0

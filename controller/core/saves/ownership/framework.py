@@ -74,7 +74,8 @@ def on_checkpoint(job: JobState, event: FrameworkCheckpoint) -> None:
         if event.round == job.round.index:
             script.framework_size = job.round.size
     if event.directories and (home := job.training.first_directory):
-        job.training.committed = CommittedStep(event.step, job.editions.id, home, event.directories, is_frameworks=True)
+        commands = job.editions.commands
+        job.training.committed = CommittedStep(event.step, home, commands, event.directories, is_frameworks=True)
     if (script.framework_function, script.framework_step) == (function, event.step):
         return
     script.framework_function, script.framework_step = function, event.step

@@ -44,12 +44,12 @@ def awaited(core):
 
 @either_writer
 def test_it_waits_and_then_ends_with_the_step_and_the_directory(settings):
-    past = past_after_commit(settings).of_stops
+    past = past_after_commit(settings)
     for code in (ExitCode.REQUEUE, ExitCode.CHECKPOINTS_SPENT):
         core = start(settings, past)
         core.do(CheckpointSighting("n0", is_found=False))
         core.do(CheckpointSighting("n0", is_found=False))
-        assert core.logged("training") == [Mentions("step 6", "/save", "waiting")]
+        assert core.logged("training") == [Mentions("step 6", "/save", "waiting", "start over")]
         while core.phase is JobPhase.FORMING:
             core.wait()
         assert core.now >= settings.forming_timeout

@@ -46,6 +46,17 @@ def test_a_timeout_after_another_ranks_fault_is_on_the_console_only_as_the_root_
     assert len(core.logged("fault")) == 2
 
 
+def test_no_rank_is_the_root_cause_if_all_processes_were_lost():
+    core = CoreHarness((2,), RANK).form()
+    core.link_lost("n0")
+    core.processes["n0"] += 100
+    core.states = dict(CoreHarness((2,), RANK).states)
+    core.attach("n0")
+    core.gate(*core.states)
+    core.settle()
+    assert console_of(core).endswith("all processes were lost")
+
+
 def test_a_restart_for_a_rejected_result_names_its_cause():
     core = rejections.job((1, 1))
     rejections.reject(core, "n1/0")
