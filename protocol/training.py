@@ -132,6 +132,8 @@ class TrainingRecord(msgspec.Struct, frozen=True, omit_defaults=True):
         function_homes: The `trainer_save_dir` of the resilient functions after the first.
         home_age: Only on a node that also stores the record in the home: the greatest `age` that it has stored there.
         disowned: The latest attempts that may have saved to another directory of the same path as the home.
+        repeating: The latest attempts whose lower steps are no sign of a rollback. An earlier attempt's checkpoint was
+            out of their reach, or they have lifted its quarantine.
     """
 
     id: int
@@ -163,6 +165,7 @@ class TrainingRecord(msgspec.Struct, frozen=True, omit_defaults=True):
     begun_function: int = 0
     before_inexact: tuple[int, int, int] | None = None
     suspect_losses: SuspectLosses | None = None
+    repeating: tuple[int, ...] = ()
 
     @property
     def age(self) -> tuple[int, int]:

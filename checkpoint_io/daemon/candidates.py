@@ -74,7 +74,8 @@ def _identified(found: FoundSave, outlined: dict[int, FoundSave]) -> FoundSave:
 def _best_steps(founds: list[FoundSave], begin: Begin, training: TrainingRecord | None) -> set[int]:
     steps = {found.step for found in founds if found.step == begin.ckpt_step}
     for saves in _by_function([found for found in founds if found.usable and not _is_abandoned(found, training)]):
-        steps.update(sorted(save.step for save in saves - abandoned_by_rollback(saves))[-VERIFIED:])
+        left = abandoned_by_rollback(saves, repeating=training.repeating if training else ())
+        steps.update(sorted(save.step for save in saves - left)[-VERIFIED:])
     return steps
 
 

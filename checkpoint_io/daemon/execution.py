@@ -31,8 +31,8 @@ from ..directory.prune import prune
 from ..fetch.shard_copy import fetch_shard
 from ..format.commit_files import OnDiffering
 from ..format.marks import BAD, EXTRA, KEEP
-from ..format.names import local_name, local_save
-from ..format.shards import read_sidecar
+from ..format.names import committed_name, local_name, local_save
+from ..format.shards import read_sidecar, save_id_in
 from ..storage.commits.rename.delete import delete_unwanted
 from ..storage.commits.stores import checkpoint_store
 from ..storage.interface import Guard, unguarded
@@ -137,10 +137,17 @@ def _prune(order: Prune, begin: Begin, warn: Warn, guard: Guard) -> SaveReport:
     else:
         root = _durable_root(order, begin)
         node = ""
-    problems = prune(root, order.save, order.tier, node, warn=warn, guard=guard)
-    if problems:
-        raise OrderFailed("; ".join(problems))
+    was_committed = _is_committed(root, order)
+    if problems := "; ".join(prune(root, order.save, order.tier, node, warn=warn, guard=guard)):
+        if not was_committed or _is_committed(root, order):
+            raise OrderFailed(problems)
+        # The controller may withdraw a deletion that it has no answer to, and count on the checkpoint again.
+        warn(f"{order.save} is deleted, but some of its files remain: {problems}")
     return SaveReport(order.save, SaveEvent.PRUNED, order.tier, node=node)
+
+
+def _is_committed(root: Location, order: Prune) -> bool:
+    return order.tier is Tier.DURABLE and save_id_in(root / committed_name(order.save.step)) == order.save
 
 
 def _replicate(

@@ -16,10 +16,10 @@ from ...checkpoint_io.format.shards import read_manifest
 from ...checkpoint_io.storage.commits.copy_source import Progress
 from ...checkpoint_io.storage.commits.found import FoundKind
 from ...checkpoint_io.storage.location import Location
-from ...protocol.checkpoints import Resume, Tier, abandoned_by_rollback
+from ...protocol.checkpoints import Resume, Tier
 from ..options import byte_count
 from ..printing import CommandError
-from .listing import Row, last_good
+from .listing import Row, last_good, left_behind
 
 DTYPES = {"float32": "fp32", "bfloat16": "bf16", "float16": "fp16", "float64": "fp64"}
 """torch's names, and their usual abbreviations."""
@@ -62,7 +62,7 @@ def newest_row(rows: Sequence[Row]) -> Row | None:
     good = [row for row in rows if row.complete and not row.is_foreign]
     function = max((row.found[0].function for row in good), default=0)
     good = [row for row in good if row.found[0].function == function]
-    left = abandoned_by_rollback(row.save for row in good if row.save is not None)
+    left = left_behind(good)
     return max(
         good,
         key=lambda row: (not row.is_abandoned, row.save not in left, row.step, row.tier is Tier.DURABLE),
@@ -77,7 +77,7 @@ def default_rows(rows: Sequence[Row]) -> Sequence[Row]:
     if newest is None or not newest.is_resume_only:
         return rows
     of_function = [row for row in in_save if row.found[0].function == newest.found[0].function]
-    left = abandoned_by_rollback(row.save for row in of_function if row.save is not None)
+    left = left_behind(of_function)
     on_branch = [row for row in of_function if not row.is_abandoned and row.save not in left]
     return [row for row in on_branch if not row.is_resume_only] or rows
 

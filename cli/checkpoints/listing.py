@@ -25,7 +25,7 @@ from ...checkpoint_io.storage.commits.found import FoundKind, FoundSave, age_s
 from ...checkpoint_io.storage.commits.rename.untracked import scan_untracked
 from ...checkpoint_io.storage.commits.stores import checkpoint_at, checkpoint_store
 from ...checkpoint_io.storage.location import Location, storage
-from ...protocol.checkpoints import SaveId, Tier
+from ...protocol.checkpoints import SaveId, Tier, abandoned_by_rollback
 from ...protocol.divergence import Divergence, last_good_step
 from ...protocol.host.text import counted, size
 from ...protocol.training import NO_ID, training_id_of
@@ -69,6 +69,8 @@ class Row(msgspec.Struct, kw_only=True):
     """Whether this local checkpoint belongs to another training than that of the listed durable directory."""
     is_abandoned: bool = False
     """Whether a rollback has left the checkpoint's branch."""
+    is_repetition: bool = False
+    """Whether the checkpoint's attempt is one of `TrainingRecord.repeating`."""
     divergence: Divergence | None = None
     """Set if the loss of the checkpoint's resilient function has stopped being finite, and has not recovered."""
     is_standby: bool = False
@@ -194,6 +196,13 @@ def mark_unused(rows: Iterable[Row], save: Location) -> None:
             row.is_foreign = True
         elif record is not None:
             row.is_abandoned = record.abandons(row.step, row.save.attempt_id, row.found[0].function)
+            row.is_repetition = row.save.attempt_id in record.repeating
+
+
+def left_behind(rows: Sequence[Row]) -> set[SaveId]:
+    """Return the checkpoints among `rows` that a later job has abandoned by saving a lower step."""
+    repeating = {row.save.attempt_id for row in rows if row.save is not None and row.is_repetition}
+    return abandoned_by_rollback((row.save for row in rows if row.save is not None), repeating=repeating)
 
 
 def last_good(rows: Iterable[Row], divergence: Divergence) -> int | None:

@@ -21,9 +21,9 @@ from ...checkpoint_io.format.sidecar import BadFormat
 from ...checkpoint_io.storage.commits.found import FoundKind
 from ...checkpoint_io.storage.commits.rename.delete import delete_checkpoint
 from ...checkpoint_io.storage.location import Location, storage
-from ...protocol.checkpoints import Tier, abandoned_by_rollback
+from ...protocol.checkpoints import Tier
 from ...protocol.training import NO_ID, training_id_of
-from .listing import Row, last_good
+from .listing import Row, last_good, left_behind
 
 UNDER_WAY_S = 3600.0
 """An unfinished checkpoint that was modified within this many seconds may still be in progress."""
@@ -51,7 +51,7 @@ def newest(rows: Sequence[Row], count: int) -> set[int]:
     steps: set[int] = set()
     for series in set(map(series_of, good)):
         mine = [row for row in good if series_of(row) == series]
-        left = abandoned_by_rollback(row.save for row in mine if row.save is not None)
+        left = left_behind(mine)
         mine.sort(key=lambda row: (not row.is_abandoned, row.save not in left, row.step))
         steps.update(list(dict.fromkeys(row.step for row in mine))[-count:])
         steps.update([row.step for row in mine if row.complete][-1:])

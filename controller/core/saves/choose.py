@@ -3,7 +3,8 @@
 The greatest step wins, on either tier. The local tier is preferred; if the checkpoint is also on the durable tier, a
 reader falls back to it for any unusable local shard. With `ckpt_step`, the first round must resume from that step, and
 later rounds may also use what this job has saved since. Only a new rollback can select a checkpoint that a rollback has
-abandoned (`rollback.py`). If a job saved lower steps without a recorded rollback, the higher ones rank last.
+abandoned (`rollback.py`). If a job saved lower steps without a recorded rollback, the higher ones rank last, unless
+it has only repeated them (`TrainingRecord.repeating`).
 
 Each resilient function counts its own steps, so it resumes only from its own checkpoints, of this job or an earlier
 one. It ignores those that are older than the results of the preceding functions, which have been retrained since.
@@ -156,7 +157,7 @@ def _lost_branch(job: JobState) -> str | None:
 def _best_first(job: JobState, allowed: list[CheckpointRecord]) -> list[CheckpointRecord]:
     """Sort checkpoints by preference: those not abandoned by a rollback, then by function, by step and by age."""
     were_good = (record.save for record in allowed if record.was_saved)
-    abandoned = abandoned_by_rollback(were_good, youngest=job.attempt_id)
+    abandoned = abandoned_by_rollback(were_good, youngest=job.attempt_id, repeating=job.training.repeating)
     abandoned.update(record.save for record in allowed if job.training.abandons(record))
 
     def preference(record: CheckpointRecord) -> tuple[bool, int, int, Age]:
@@ -224,6 +225,7 @@ def log_unreachable_checkpoint(job: JobState, plan: ResumePlan | None, *, first:
         job.log(SaveLostEvent(f"{text}; no other checkpoint is left", level="error", step=newest.step))
     else:
         job.log(SaveLostEvent(f"{text}; falling back to step {step}", level="warning", step=newest.step))
+        job.training.note_repeating(newest, job.attempt_id)  # the nodes may come back
 
 
 def fallbacks(job: JobState, save: SaveId) -> list[CheckpointRecord]:

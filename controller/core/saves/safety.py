@@ -79,7 +79,7 @@ def on_branch(job: JobState, function: int) -> list[CheckpointRecord]:
         own = [record for record in own if job.is_of_round(record.save) or record.step <= own_start]
     # A later attempt cannot see a deleted checkpoint, such as one that has only repeated a step during a quarantine.
     present = (record.save for record in own if record.local.is_present or record.durable.is_present)
-    abandoned = abandoned_by_rollback(present, youngest=job.attempt_id)
+    abandoned = abandoned_by_rollback(present, youngest=job.attempt_id, repeating=job.training.repeating)
     base_age = job.saves.base_age
     own = [record for record in own if record.save not in abandoned and (base_age is None or record.age >= base_age)]
     return sorted(own, key=lambda record: (record.step, record.age), reverse=True)

@@ -12,6 +12,8 @@ from ....protocol.training import Leftover, Rollback, TrainingRecord, TrainingSc
 from .roster import AgentRecord
 from .saves import CheckpointRecord, Suspicions
 
+REPEATING_KEPT = 32
+
 
 class CommittedStep(msgspec.Struct, frozen=True, omit_defaults=True):
     """The newest step that a job has committed; see `agents/missing_save.py`.
@@ -101,6 +103,15 @@ class TrainingState(msgspec.Struct):
         self.skips = skips
         if self.record is not None:
             self.revise(self.record, skips=skips)
+
+    @property
+    def repeating(self) -> tuple[int, ...]:
+        return self.record.repeating if self.record else ()
+
+    def note_repeating(self, checkpoint: CheckpointRecord, attempt_id: int) -> None:
+        """Record that the attempt has gone back behind `checkpoint` without abandoning it."""
+        if self.record is not None and not checkpoint.ours and attempt_id not in self.repeating:
+            self.revise(self.record, repeating=(*self.repeating, attempt_id)[-REPEATING_KEPT:])
 
     def abandons(self, checkpoint: CheckpointRecord) -> bool:
         """Whether a rollback has left the branch of `checkpoint`."""

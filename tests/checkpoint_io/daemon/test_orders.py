@@ -4,6 +4,7 @@ import errno
 import os
 import threading
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -159,6 +160,24 @@ def test_old_checkpoints_are_listed_only_for_retention_or_ckpt_step(tmp_path):
     assert listed() == steps[3:]
     assert listed(ckpt_step=2) == [2, *steps[3:]]
     assert listed(lists_all=True) == steps
+
+
+@pytest.mark.parametrize("has_lost_name", [True, False])
+def test_a_failed_deletion_is_reported_as_done_once_the_checkpoint_is_gone(monkeypatch, tmp_path, has_lost_name):
+    def refuse(*_: object) -> None:
+        raise OSError(errno.EBUSY, os.strerror(errno.EBUSY))
+
+    commit(tmp_path, written_save(tmp_path, ORDER.save), created=0.0)
+    monkeypatch.setattr(os, "rmdir" if has_lost_name else "rename", refuse)
+    begin = Begin("n0", "127.0.0.1", str(tmp_path), None, 600.0, None, True)
+    warnings = []
+    delete = partial(orders.carry_out, Prune(ORDER.save, Tier.DURABLE), begin, print, warnings.append)
+    if has_lost_name:
+        assert delete() == (SaveReport(ORDER.save, SaveEvent.PRUNED, Tier.DURABLE),)
+        assert "some of its files remain" in warnings[0]
+    else:
+        with pytest.raises(orders.OrderFailed, match="cannot be deleted"):
+            delete()
 
 
 def test_a_slow_durable_deletion_does_not_delay_local_ones(monkeypatch, tmp_path):

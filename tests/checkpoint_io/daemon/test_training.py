@@ -9,14 +9,17 @@ from msgspec.structs import replace
 from perdure.checkpoint_io.directory.commit import commit
 from perdure.checkpoint_io.directory.training_file import IN_HOME, TrainingFile, read_training, write_training
 from perdure.checkpoint_io.format.names import TRACKER, local_save
+from perdure.cli.checkpoints.exporting import newest_row
 from perdure.cli.checkpoints.listing import read_rows
 from perdure.cli.checkpoints.pruning import outdated
+from perdure.controller.core.saves.trust import quarantine
 from perdure.controller.core.state.events import ScriptConfigured
 from perdure.controller.core.state.phase import JobPhase
 from perdure.protocol.arguments import arguments_of, digest_of
 from perdure.protocol.checkpoints import SaveId
 from perdure.protocol.training import Rollback, TrainingRecord
 
+from ...controller.core.saves.states import fault_of
 from ..sample_checkpoints import local_save_of, written_save
 from .attempts import STORED, Attempt
 from .attempts import in_own_directory as in_own_directory
@@ -202,6 +205,36 @@ def test_rolling_back_again_and_undoing_a_rollback():
     assert Attempt("a", ckpt_step=50).train(55).step == 50
     shutil.rmtree("local")
     assert Attempt("a").step == 50
+
+
+@pytest.mark.parametrize(("is_lifted", "step"), [(True, 30), (False, 20)])
+def test_a_fallback_abandons_no_checkpoint_whose_quarantine_is_lifted(is_lifted, step):
+    Attempt("a").train(10, 30).exit_with(75)
+    shutil.rmtree("local")
+    job = Attempt("a")
+    quarantine.fall_back(job.state, fault_of(job.state))
+    job.restart("n0/1")
+    assert job.train(20).step == 10
+    if is_lifted:
+        quarantine.lift(job.state, "the job ends")
+    job.exit_with(75)
+    rows = read_rows(Path("a"), None)
+    assert [row.step for row in rows] == [10, 20, 30]
+    assert newest_row(rows).step == step
+    assert step not in [row.step for row in outdated(rows, 1)]
+    shutil.copytree("a", "b")
+    assert (Attempt("a").step, Attempt("b").step) == (step, step)
+
+
+def test_a_fallback_abandons_no_checkpoint_that_was_out_of_reach():
+    Attempt("a").train(10, 25).exit_with(75)
+    (checkpoint,) = NODE.glob("iter_0000025*")
+    Path("away").mkdir()
+    for path in checkpoint.glob("__1*"):
+        shutil.move(path, "away")
+    assert Attempt("a").train(20).step == 10
+    shutil.copytree("away", checkpoint, dirs_exist_ok=True)
+    assert Attempt("a").step == 25
 
 
 # ---- the file -------------------------------------------------------------------------------------------------

@@ -64,6 +64,9 @@ def _safe_step(attempt: Attempt, nodes: set[str]) -> int:
     """Return the newest step that `save` or `nodes` have, sound or not."""
     training, resume = attempt.training, attempt.rounds[-1].resume
     steps = [each.step for each in floors.complete_on(attempt, nodes)]
+    before_rollback = (each for each in training.disks.checkpoints.values() if each.branch < training.branch)
+    kept = (each for each in before_rollback if each.training == training.name and training.continues(each))
+    steps += [each.step for each in kept if nodes and training.disks.is_complete_locally(each.save, nodes)]
     if resume is not None and nodes and training.disks.is_complete_locally(resume.save, nodes):
         steps.append(resume.step)
     if (directory := training.directory) is not None:

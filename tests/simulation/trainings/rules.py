@@ -159,12 +159,6 @@ def _has_superseded(training: Training, checkpoint: Checkpoint) -> bool:
     return any(each.step >= checkpoint.step for each in training.stored())
 
 
-def _has_trained_on_from_fallback(attempt: Attempt, best: Checkpoint, end: Finished) -> bool:
-    """Whether the reported step was saved after `best` had been quarantined, so that it is the newest checkpoint."""
-    reported = (each for each in attempt.training.stored() if each.step == end.safe_step)
-    return best.save in attempt.training.quarantined and any(each.written_at > best.written_at for each in reported)
-
-
 def check_end(attempt: Attempt, end: Finished) -> None:
     """Check the job's exit code and the step that it reports as safe."""
     training, best = attempt.training, attempt.training.best()
@@ -172,9 +166,8 @@ def check_end(attempt: Attempt, end: Finished) -> None:
     if training.directory is not None and best is not None:
         require(end.code != ExitCode.CHECKPOINTS_SPENT, Rule.EVIDENCE, f"{text}, although {best} is intact")
         if end.code == ExitCode.NO_PROGRESS:
-            unless = {Exemption.SUSPECT_STATE: _has_trained_on_from_fallback(attempt, best, end)}
             wrong_step = f"step {end.safe_step} is reported instead of {best}"
-            require(end.safe_step >= best.step, Rule.EVIDENCE, wrong_step, unless=unless)
+            require(end.safe_step >= best.step, Rule.EVIDENCE, wrong_step)
         require(attempt.rounds or end.code != ExitCode.FAILED or training.has_syntax_error, Rule.ROLLBACK, text)
     if attempt.rounds and not attempt.rounds[-1].is_abandoned:
         _check_script_errors(attempt, end.code, text)

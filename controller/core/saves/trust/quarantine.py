@@ -10,7 +10,8 @@
    infrastructure (`policies/retries/infrastructure.py`), or a framework's data that has ended or cannot be built.
 2. A quarantine is an experiment, so it needs another tier or checkpoint to try. It is confirmed when the job gets
    further than before. Until then the checkpoint is not deleted, and the quarantine is lifted if the failure recurs
-   without the checkpoint or the job fails for good. A quarantine is not stored, so a later attempt judges for itself.
+   without the checkpoint or the job fails for good. A later attempt then prefers that checkpoint to the lower steps
+   that were saved meanwhile. A quarantine is not stored, so that attempt judges for itself.
 3. A checkpoint that a rank cannot read (RestoreError) is quarantined on all tiers, unless rule 4 applies.
 4. A node with a broken file system can read no checkpoint. If a node fails to read two checkpoints, or the only one,
    and a hot spare on another node is available, the node is excluded and the quarantine is lifted. This does not apply
@@ -112,9 +113,12 @@ def is_unreadable(job: JobState, cause: Fault) -> bool:
 
 
 def is_damaged(job: JobState) -> bool:
-    """Whether readers have reported damage that leaves the round's checkpoint without a usable tier."""
+    """Whether the round's checkpoint has no sound copy. An absent node or a pending commit is no damage."""
     record = job.saves.records.get(_plan_of(job).resume.save)
-    return record is None or not record.is_usable(job.daemons.reachable())
+    if record is None:
+        return True
+    has_durable_copy = record.durable.sound and not record.durable.bad_shards
+    return not has_durable_copy and not record.local_is_good(frozenset(record.local.held))
 
 
 def refuted_at(job: JobState, cause: Fault) -> int | None:
@@ -321,6 +325,7 @@ def _release_one(job: JobState, record: CheckpointRecord, why: str) -> None:
         return
     record.quarantined_with = None
     record.local.quarantined = record.durable.quarantined = False
+    job.training.note_repeating(record, job.attempt_id)
     text = f"the quarantine of {record.save} is lifted: {why}"
     job.log(QuarantineLiftedEvent(text, level="warning", step=record.step, tiers=[tier.value for tier in tiers]))
     is_saved_again = any(other.durable_is_good for other in job.saves.of_step(record.step))
@@ -329,7 +334,7 @@ def _release_one(job: JobState, record: CheckpointRecord, why: str) -> None:
 
 
 def _drop_repeated_steps(job: JobState, record: CheckpointRecord) -> None:
-    """Delete this job's checkpoints below an earlier job's `record`, which a later job would take for a rollback."""
+    """Delete this job's checkpoints below an earlier job's `record`, so that the tracker file returns to it."""
     ours = [own for own in job.saves.records.values() if own.ours and own.function == record.function]
     if record.ours or not record.durable_is_good or any(own.step >= record.step and own.durable.sound for own in ours):
         return

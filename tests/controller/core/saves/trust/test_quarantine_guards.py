@@ -97,6 +97,17 @@ def test_the_quarantine_of_an_unreadable_checkpoint_is_lifted_once_unless_it_is_
     assert not quarantine.lift(job, "the job ends")
 
 
+@pytest.mark.parametrize(("tier", "state"), [(LOCAL, None), (DURABLE, TierState.COMMITTING)])
+def test_an_absent_node_or_a_pending_commit_is_no_damage(tier, state):
+    job = running()
+    record = resume_from(job, checkpoint(job, 10, tier, state=state))
+    if tier is LOCAL:
+        record.local.holders, record.local.held = {0: ["absent"]}, {"absent": [0]}
+    assert not quarantine.is_damaged(job)
+    record.on[tier].bad_shards.add((0, "absent"))
+    assert quarantine.is_damaged(job)
+
+
 def test_a_quarantine_is_confirmed_two_steps_later():
     job = running()
     resume_from(job, checkpoint(job, 10))
