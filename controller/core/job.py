@@ -321,6 +321,7 @@ _IN_ONE_PHASE: dict[JobPhase, tuple[Rule, ...]] = {
         Rule(aborting.close_when_all_left),
     ),
     JobPhase.STOPPING: (
+        Rule(ending.lift_quarantines, when=lambda job: job.saves.suspicions.known),
         _reporting(risk.log_held_line, when=lambda job: job.risk.held),
         _reporting(lost_work.note_job_end, when=lambda job: not job.risk.is_passed_on),
         Rule(links.log_newcomers),

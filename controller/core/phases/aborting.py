@@ -15,14 +15,14 @@ from ..saves import ledger
 from ..saves.after_fault import standbys, write_policy
 from ..saves.resume import restores
 from ..saves.risk import standby_history
-from ..saves.trust import certification, quarantine
+from ..saves.trust import certification
 from ..state import node_checks
 from ..state.blame import is_bare_death
 from ..state.job_state import JobState
 from ..state.phase import JobPhase, Timer
 from ..state.roster import LEAVING, SlotStatus
 from ..state.round import RoundState
-from . import last_work, planning, responses
+from . import ending, last_work, planning, responses
 
 
 def on_barrier_timeout(job: JobState) -> bool:
@@ -89,7 +89,7 @@ def close_when_all_left(job: JobState) -> bool:
     has_ended = responses.respond(job, round.faults.attribute())
     if has_ended:
         last_work.note_suspects(job)
-        quarantine.lift(job, "the job got no further without it")
+        ending.lift_quarantines(job)
     ledger.review_queued(job)
     if has_ended:
         return True

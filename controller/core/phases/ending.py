@@ -15,13 +15,21 @@ from ..saves.after_fault import carried_writes
 from ..saves.risk import lost_work
 from ..saves.tiers import shard_replication
 from ..saves.tracking import missed_saves, outcomes
-from ..saves.trust import divergence
+from ..saves.trust import divergence, quarantine
 from ..state import wording
 from ..state.commands import Finished
 from ..state.job_state import JobState
 from ..state.phase import JobPhase, Timer
 from ..state.roster import has_process
 from . import last_work
+
+
+def lift_quarantines(job: JobState) -> bool:
+    """Lift the unconfirmed quarantines of a training that a later attempt continues. Return whether there were any.
+
+    That attempt judges for itself. It must not lose the steps to an error that the user has fixed by then.
+    """
+    return not job.completes_training and quarantine.lift(job, "the job got no further without it")
 
 
 def finish_when_stopped(job: JobState) -> bool:

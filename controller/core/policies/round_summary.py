@@ -141,6 +141,9 @@ def _resumes(job: JobState, round: RoundState) -> str:
     if framework_resumes(job):
         return "the framework has a checkpoint of its own"
     missing = f"{NO_CHECKPOINT} of this function" if job.completed else NO_CHECKPOINT
+    records = (record for record in job.saves.records.values() if record.function == job.completed)
+    if any(record.local.quarantined or record.durable.quarantined for record in records):
+        missing += " outside the quarantine"
     if round.index == job.budget.first_round:
         return missing  # the function runs for the first time
     if _only_perdure_resumes(job):

@@ -89,6 +89,39 @@ def test_the_quarantine_stays_when_an_older_step_trains() -> None:
     assert core.resumed == (60, "durable"), "step 100 stays quarantined"
 
 
+def test_a_job_that_starts_over_does_not_deny_its_quarantined_rescue() -> None:
+    core = SingleUseHarness().open()
+    core.state.saves.records[core.published(4)].kind = CheckpointKind.RESCUE
+    core.report("n0/0", step=4)
+    while not core.logged("struck"):
+        fail(core, 1, error="RuntimeError")
+    core.enter(*core.seats)
+    assert core.logged("recovered")[-1] == Mentions("no complete checkpoint outside the quarantine", "starts over")
+
+
+@pytest.mark.parametrize("end", ["stop", "failure"])
+def test_a_job_that_ends_before_it_has_confirmed_a_quarantine_keeps_the_step(end: str) -> None:
+    core = SingleUseHarness().open()
+    core.published(50)
+    core.published(100)
+    core.report("n0/0", step=101)
+    while not core.logged("struck"):
+        fail(core, 1, error="RuntimeError")
+    core.published(60)
+    if end == "stop":
+        core.stop_at_once(75, "SIGTERM")
+    else:
+        core.state.end(75, "too few nodes are left")
+    for slot in core.states:
+        core.gone(slot, 75)
+    assert core.logged("quarantine_lifted") == [Mentions("step 100")]
+    assert core.finished is not None
+    assert core.finished.safe_step == 100
+    if end == "stop":
+        assert core.logged("stopped") == [Mentions("step 100 is committed: a later attempt resumes from it")]
+    assert 100 not in core.pruned("n0", DURABLE)
+
+
 @pytest.mark.parametrize(
     "changes", [{"error": "Other"}, {"kind": FaultKind.SOFT_HANG}, {"peer_error": True}, {"place": "elsewhere.py:7"}]
 )
