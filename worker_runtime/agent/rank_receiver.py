@@ -169,10 +169,12 @@ class RankReceiver:
         if isinstance(message, Returned):
             self._returned[process.slot] = process.generation, message.round
         step = self.read_progress(process)
-        if process.forked and isinstance(message, Raised):
-            has_other_cause = message.fault.peer_error or message.fault.is_end_of_data
-            if not has_other_cause:
-                self._forks.on_fork_failed(process.slot, process.generation)
+        if isinstance(message, Raised) and not (message.fault.peer_error or message.fault.is_end_of_data):
+            error = f"{message.fault.signature}: {message.fault.message}"
+            if process.forked:
+                self._forks.on_fork_failed(process.slot, process.generation, error)
+            else:
+                self._forks.on_exec_raised(process.slot, error)
         self._context.do(self._machine.rank_message(process.slot, process.generation, message, step, time.monotonic()))
 
     def report_saves(self, reports: tuple[SaveReport, ...]) -> None:

@@ -75,7 +75,10 @@ class Forks:
         self._trained: dict[Slot, int] = {}
         """For each slot, the generation of the last process that has reported a step."""
         self._has_fork_trained = False
-        self._distrusted: set[Slot] = set()
+        self._fork_errors: dict[Slot, str] = {}
+        """For each slot, the latest failure of a forked process before its first step. A crash is an empty string."""
+        self._exec_errors: dict[Slot, str] = {}
+        """For each slot, the latest exception of a process that was started by exec."""
         self._holding: dict[Slot, trio.CancelScope] = {}
         """Discards the successor, for each slot that may have one."""
         self._before_reload: dict[Slot, int] = {}
@@ -99,14 +102,19 @@ class Forks:
             self._is_settled = True  # the first process may have died before the end of its recording
             self._has_news.set()
 
-    def on_fork_failed(self, slot: Slot, generation: int) -> None:
-        """Record a forked process's own failure.
+    def on_exec_raised(self, slot: Slot, error: str) -> None:
+        """Record the exception of a process that was started by exec."""
+        self._exec_errors[slot] = error
+
+    def on_fork_failed(self, slot: Slot, generation: int, error: str = "") -> None:
+        """Record a forked process's own failure. error: identifies an exception.
 
         If it came before the first step, which an earlier process has passed, a library may be unsafe to fork in a way
-        that the server cannot detect. The slot is then started by exec, unless a fork has been seen to train.
+        that the server cannot detect. The slot is then started by exec, unless a fork has been seen to train, or the
+        script has raised the same exception without a fork.
         """
         if self._trained.get(slot, generation) < generation:
-            self._distrusted.add(slot)
+            self._fork_errors[slot] = error
 
     @FORK_SERVER.local()
     def importing(self, slot: Slot, generation: int, report: Importing, *, is_unmodified: bool = False) -> None:
@@ -188,7 +196,8 @@ class Forks:
         # A slot that has not run an unmodified script yet uses the imports of another slot, which runs the same script.
         _, imports = self._reported.get(slot) or next(iter(self._reported.values()))
         why = disagreement(self._server.preload, imports)
-        if slot in self._distrusted and not self._has_fork_trained:
+        error = self._fork_errors.get(slot)
+        if error not in (None, self._exec_errors.get(slot)) and not self._has_fork_trained:
             why = "a forked process has failed before its first step"
         if not why:
             return self._server

@@ -149,6 +149,21 @@ def test_a_failure_before_the_first_step_is_not_held_against_forks_that_have_tra
     run(main)
 
 
+def test_an_exception_that_also_occurs_without_a_fork_is_not_held_against_forks(run, until, env):
+    async def main():
+        async with following(env) as forks:
+            forks.importing(FIRST, 1, Importing("json"))
+            await until(lambda: serves(forks, FIRST, "json"), 30.0)
+            forks.on_step(FIRST, 1, is_fork=False)
+            forks.on_exec_raised(FIRST, "RuntimeError: a bug")
+            forks.on_fork_failed(FIRST, 2, "RuntimeError: a bug")
+            assert forks.server_for(FIRST) is not None
+            forks.on_fork_failed(FIRST, 3, "RuntimeError: another error")
+            assert forks.server_for(FIRST) is None
+
+    run(main)
+
+
 MEGATRON = with_runner("megatron", [sys.executable], ["train.py"])
 DONE = Importing("")
 
