@@ -99,9 +99,7 @@ def node_advice(model: JobModel, attempt: AttemptHistory, run_dir: Path) -> str:
     nodes = set(filter(is_plain_name, attempt.avoided_nodes))
     if model.end is not None:
         return f"to avoid bad nodes, pass to sbatch: --exclude={shell_word(compress(nodes))}" if nodes else ""
-    assignments = attempt.assignments(attempt.rounds[-1]).values() if attempt.rounds else ()
-    agents = {assignment.slot.rpartition("/")[0] for assignment in assignments}
-    # A node with several Slurm tasks has the agents NODE.0, NODE.1 and so on.
+    agents = attempt.agents(attempt.latest)
     present = {name if name in nodes else name.rpartition(".")[0] or name for name in agents}
     if not nodes & present or (present <= nodes and not model.spares):
         return ""

@@ -1,37 +1,27 @@
-"""Finds run directories, summarizes their jobs, and finds the nodes that failed in several, for `perdure jobs`.
+"""Finds run directories and summarizes their jobs, for `perdure jobs`."""
 
-A node is listed so that it can be excluded, so only faults that may come from the node count against it. An exception
-or an exit usually comes from the program, and would condemn whichever node runs rank 0. It counts only if the job
-itself has blamed the node, in the advice of `perdure inspect` or in its file `bad-nodes`.
-"""
-
+import math
 import os
 import time
-from collections import Counter
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
-from functools import partial
 from pathlib import Path
+from typing import NamedTuple
 
 import msgspec
 
 from ..controller.history.reader import HistoryReader
 from ..controller.history.records import HistoryError
 from ..controller.model.build import build_model
-from ..controller.model.types import SEVERITY, HealthState, Incident, JobModel, Remedy
-from ..protocol.faults import FaultKind
+from ..controller.model.types import SEVERITY, HealthState
 from ..protocol.host.directory_trial import within
-from ..protocol.host.grouping import grouped
 from ..protocol.host.notes import described
 from ..protocol.run_files.verdict import JobEnd
 from .job_selection import is_run_dir
-from .launch.bad_nodes import FILE_NAME
+from .node_list import JobNodes, read_nodes
 
 READ_TIMEOUT_S = 60.0
 """The time for reading one run directory, whose file system may be frozen."""
-BAD_NODES_BYTES = 1 << 20
-
-_PROGRAM_KINDS = frozenset(kind.value for kind in (FaultKind.EXCEPTION, FaultKind.EXIT, FaultKind.OOM))
 
 
 class ListedJob(msgspec.Struct, frozen=True, kw_only=True):
@@ -51,33 +41,33 @@ class ListedJob(msgspec.Struct, frozen=True, kw_only=True):
     goodput: float | None = None
     incident_count: int | None = None
     failed_nodes: dict[str, int] = {}
-    """The number of faults that count against each node."""
+    """The number of faults that each node may have caused."""
     error: str | None = None
     """Why the history could not be read, or where it is damaged."""
 
 
-class FailedNode(msgspec.Struct, frozen=True):
-    """A node that has failed in several jobs. The field names are keys of `perdure jobs --json`."""
-
-    node: str
-    faults: int
-    jobs: tuple[str, ...]
-    run_dirs: tuple[str, ...]
+class FoundJob(NamedTuple):
+    listed: ListedJob
+    nodes: JobNodes = JobNodes()
 
 
-def list_jobs(places: Iterable[Path]) -> list[ListedJob]:
+def list_jobs(places: Iterable[Path]) -> list[FoundJob]:
     """Return the jobs of the run directories that are, or are directly in, `places`: oldest first, unreadable last."""
-    found: dict[str, ListedJob] = {}
+    found: dict[str, FoundJob] = {}
     for place in places:
         try:
             run_dirs = list(_run_dirs_in(place))
         except OSError as error:
             run_dirs = []
-            found[str(place)] = ListedJob(run_dir=str(place.absolute()), error=f"cannot list it: {error.strerror}")
+            found[str(place)] = _unreadable(place.absolute(), f"cannot list it: {error.strerror}")
         for run_dir in run_dirs:
             if (key := os.path.realpath(run_dir)) not in found:  # a link such as `latest` is not a second job
                 found[key] = _read_in_time(run_dir.absolute())
-    return sorted(found.values(), key=lambda job: (job.began is None, job.began or 0.0, job.run_dir))
+    return sorted(found.values(), key=lambda job: (job.listed.began or math.inf, job.listed.run_dir))
+
+
+def _unreadable(run_dir: Path, why: str) -> FoundJob:
+    return FoundJob(ListedJob(run_dir=str(run_dir), error=why))
 
 
 def _run_dirs_in(place: Path) -> Iterator[Path]:
@@ -89,30 +79,29 @@ def _run_dirs_in(place: Path) -> Iterator[Path]:
             yield path
 
 
-def _read_in_time(run_dir: Path) -> ListedJob:
-    unreadable = partial(ListedJob, run_dir=str(run_dir))
-
-    def read() -> ListedJob:
+def _read_in_time(run_dir: Path) -> FoundJob:
+    def read() -> FoundJob:
         try:
             return _read(run_dir)
         except HistoryError as error:
-            return unreadable(error=str(error))
+            return _unreadable(run_dir, str(error))
         except Exception as error:  # records that are well-formed but contradictory must not hide the other jobs
-            return unreadable(error=f"its history is damaged ({described(error)})")
+            return _unreadable(run_dir, f"its history is damaged ({described(error)})")
 
-    late = unreadable(error=f"it was not read within {READ_TIMEOUT_S:g} s; check its file system")
+    late = _unreadable(run_dir, f"it was not read within {READ_TIMEOUT_S:g} s; check its file system")
     return within(READ_TIMEOUT_S, read, late)
 
 
-def _read(run_dir: Path) -> ListedJob:
+def _read(run_dir: Path) -> FoundJob:
     try:
         attempts = HistoryReader(run_dir).read()
     except HistoryError:
         if (failed := _failed_start(run_dir)) is None:
             raise
-        return failed
+        return FoundJob(failed)
     model = build_model(attempts, time.time())
-    return ListedJob(
+    nodes = read_nodes(run_dir, attempts, model)
+    listed = ListedJob(
         run_dir=str(run_dir),
         job=model.job,
         health=model.health.state,
@@ -126,9 +115,10 @@ def _read(run_dir: Path) -> ListedJob:
         world_size=model.world_size,
         goodput=model.goodput.ratio,
         incident_count=len(model.incidents),
-        failed_nodes=_faults_by_node(model, run_dir),
+        failed_nodes=nodes.faults,
         error=next((attempt.damage for attempt in attempts if attempt.damage), None),
     )
+    return FoundJob(listed, nodes)
 
 
 def _failed_start(run_dir: Path) -> ListedJob | None:
@@ -147,33 +137,3 @@ def _failed_start(run_dir: Path) -> ListedJob | None:
                 incident_count=0,
             )
     return None
-
-
-def _faults_by_node(model: JobModel, run_dir: Path) -> dict[str, int]:
-    counts = dict(Counter(incident.node for incident in model.incidents if _may_be_the_node(incident)))
-    # This file also has the nodes whose ranks could not start, which is no incident.
-    with suppress(OSError), open(run_dir / FILE_NAME, errors="replace") as file:
-        return dict.fromkeys(filter(None, file.read(BAD_NODES_BYTES).splitlines()), 1) | counts
-    return counts
-
-
-def _may_be_the_node(incident: Incident) -> bool:
-    if not incident.node or incident.remedy in (Remedy.NONE, Remedy.FIX_OTHER_CAUSE):
-        return False
-    return incident.kind not in _PROGRAM_KINDS or incident.remedy.blames_node
-
-
-def failed_nodes(jobs: Sequence[ListedJob], min_jobs: int) -> list[FailedNode]:
-    """Return the nodes that have failed in at least `min_jobs` of `jobs`, those with the most jobs first."""
-    by_node = grouped((node, job) for job in jobs for node in job.failed_nodes)
-    nodes = (
-        FailedNode(
-            node,
-            sum(job.failed_nodes[node] for job in own),
-            tuple(job.job or "" for job in own),
-            tuple(job.run_dir for job in own),
-        )
-        for node, own in by_node.items()
-        if len(own) >= min_jobs
-    )
-    return sorted(nodes, key=lambda each: (-len(each.jobs), -each.faults, each.node))

@@ -1,25 +1,26 @@
-"""`perdure jobs [DIR ...]`: lists jobs with their health and goodput, and the nodes that failed in several of them."""
+"""`perdure jobs [DIR ...]`: lists jobs with their health and goodput, and their bad nodes."""
 
 import argparse
 import json
 import os
 import shlex
 import sys
+import time
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 import msgspec
 
-from ..controller.core.state import wording
 from ..controller.log.lines import one_line
 from ..controller.views.terminal import console_for, render, table
 from ..controller.views.words import date_and_time, duration
 from ..protocol.exit_codes import ExitCode
 from ..protocol.host.host_lists import compress, is_plain_name
-from ..protocol.host.text import counted, excerpt, shortened
-from .job_list import FailedNode, ListedJob, failed_nodes, list_jobs
+from ..protocol.host.text import excerpt, shortened
+from .job_list import ListedJob, list_jobs
 from .job_selection import RUNS, is_run_dir
 from .launch.private_runs import locate, moved_parents
+from .node_list import BadNode, bad_nodes
 from .options import positive_integer
 from .printing import print_lines, print_note
 
@@ -38,9 +39,8 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--min-jobs",
         type=positive_integer,
-        default=2,
         metavar="N",
-        help="List the nodes that failed in at least N jobs. (default: 2)",
+        help="List the nodes that are bad in at least N jobs. (default: 2, or 1 after a failed health check)",
     )
     form = parser.add_mutually_exclusive_group()
     form.add_argument(
@@ -53,8 +53,9 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 def main(args: argparse.Namespace) -> int:
     """Print the jobs or their bad nodes. Returns 0, or 1 if the answer may be incomplete."""
     places = _with_moved(args.directories) or _default_places()
-    jobs = list_jobs(places)
-    nodes = failed_nodes(jobs, args.min_jobs)
+    found = list_jobs(places)
+    jobs = [each.listed for each in found]
+    nodes = bad_nodes([each.nodes for each in found], args.min_jobs, time.time())
     problems = [f"{job.run_dir}: {job.error}" for job in jobs if job.error]
     if args.json:
         # Unlike msgspec, `json` escapes terminal controls beyond ASCII, and accepts file names that are not UTF-8.
@@ -64,7 +65,7 @@ def main(args: argparse.Namespace) -> int:
         odd = (each.node for each in nodes if not is_plain_name(each.node))
         problems += (f"left out the node `{excerpt(node)}`, because a host list cannot hold that name" for node in odd)
     elif jobs:
-        print_lines(_screen(jobs, nodes, args.min_jobs))
+        print_lines(_screen(jobs, nodes))
     if not jobs:
         where = ", ".join(str(each.absolute()) for each in args.directories or (RUNS, Path()))
         print_note("jobs", one_line(f"found no job in {where}"))
@@ -94,20 +95,23 @@ def _default_places() -> list[Path]:
         return [*named, Path()]  # which `list_jobs` reports
 
 
-def _host_list(nodes: Sequence[FailedNode]) -> str:
+def _host_list(nodes: Sequence[BadNode]) -> str:
     return compress(each.node for each in nodes if is_plain_name(each.node))
 
 
-def _screen(jobs: Sequence[ListedJob], nodes: Sequence[FailedNode], min_jobs: int) -> Iterator[str]:
+def _screen(jobs: Sequence[ListedJob], nodes: Sequence[BadNode]) -> Iterator[str]:
     console = console_for(sys.stdout)
     headers = ("job", "health", "started", "time", "step", "goodput", "incidents", "run directory")
     yield from render(console, table(headers, map(_row, jobs)))
     if not nodes:
         return
     yield ""
-    yield f"nodes that failed in at least {counted(min_jobs, 'job')}"
-    rows = ((_name(each.node), str(each.faults), wording.listing(map(_name, each.jobs))) for each in nodes)
-    yield from render(console, table(("node", "faults", "jobs"), rows))
+    yield "bad nodes"
+    for bad in nodes:
+        for each in bad.evidence:
+            # One whole line with a time zone, so that it can be sent to the site and found in the node's own logs.
+            when = time.strftime("%Y-%m-%d %H:%M:%S %z", time.localtime(each.at))
+            yield f"{when}  job {_name(each.job)}: {_name(bad.node)} {one_line(each.text)}"
     if hosts := _host_list(nodes):
         yield ""
         yield f"to avoid them, pass to sbatch: --exclude={shlex.quote(hosts)}"

@@ -112,6 +112,8 @@ class AttemptHistory:
         self.rank_faults = 0
         self.nodes: tuple[NodeStanding, ...] = ()
         """The doubted and the excluded nodes, worst first."""
+        self.doubted_at: dict[tuple[str, str], float] = {}
+        """When each of `nodes` got its doubt, by node and reason."""
         self.ending_code: int | None = None
         self.ending_reason: str | None = None
         self.ending = ""
@@ -189,6 +191,10 @@ class AttemptHistory:
         self._assignments = round, assignments
         return assignments
 
+    def agents(self, round: RoundHistory) -> set[str]:
+        """Return the agents with a rank in `round`. A node with several Slurm tasks has NODE.0, NODE.1 and so on."""
+        return {assignment.slot.rpartition("/")[0] for assignment in self.assignments(round).values()}
+
     def add(self, record: HistoryRecord) -> None:
         """Apply the next record."""
         if not self.header.has_typed_fields:
@@ -226,6 +232,8 @@ class AttemptHistory:
         self.rank_faults = record.rank_faults
         if record.nodes is not None:
             self.nodes = record.nodes
+            doubts = ((each.node, each.reason) for each in record.nodes)
+            self.doubted_at = {doubt: self.doubted_at.get(doubt, record.at) for doubt in doubts}
         if record.step >= 0:
             round = self._round(record.round, record.at)
             round.step = max(round.step, record.step)

@@ -1,6 +1,7 @@
 """The nodes that a requeue and the advice of `perdure inspect` avoid, from the core's decisions and their history."""
 
 import json
+import time
 
 import pytest
 
@@ -26,6 +27,7 @@ def write_history(core, run_dir):
     past = Past(run_dir)
     past.recorder = HistoryRecorder(past.job)
     past.now = 0.0
+    past.wall = time.time()
     for at, event in core.journal:
         past.write(event, at - past.now)
 
@@ -38,6 +40,8 @@ def assert_avoided(core, run_dir, capsys, nodes):
     assert (file.read_text().split() if file.exists() else []) == nodes
     assert main(["inspect", str(run_dir)]) == 0
     assert capsys.readouterr().out.partition("sbatch: --exclude=")[2].split()[:1] == nodes
+    assert main(["jobs", "--bad-nodes", "--min-jobs", "1", str(run_dir)]) == 0
+    assert capsys.readouterr().out.split() == nodes
 
 
 def test_a_straggler_that_has_stopped_the_job_is_avoided(tmp_path, capsys):
@@ -122,6 +126,14 @@ def test_a_requeue_avoids_a_failing_gpu_on_which_the_ranks_have_stayed():
     moves.find(core, "n0", moves.ROW)
     moves.find(core, "n1", moves.RESET)
     assert list(core.state.nodes_to_avoid()) == ["host1"]
+
+
+def test_the_console_names_a_bad_node_when_the_job_exits_with_0():
+    core = moves.training(spares=0)
+    moves.find(core, "n1", moves.RESET)
+    core.stop_at_once(0, "the training is over")
+    (line,) = (command for command in core.commands if getattr(command, "event", "") == "bad_node")
+    assert (line.level, line.brief) == ("warning", None)
 
 
 def test_the_history_counts_no_excluded_node_as_hot_spares(tmp_path, capsys):

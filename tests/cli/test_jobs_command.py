@@ -12,6 +12,8 @@ from perdure.cli.main import main
 from perdure.controller.journal.run_directory import RunDirectory
 from perdure.protocol.faults import FaultKind
 from perdure.protocol.messages.controller_agent import ExitRecord, SlotPhase
+from perdure.protocol.names import AgentName
+from perdure.protocol.reports.node_health import HealthFinding, NodeHealth, Problem
 
 from ..controller.synthetic_history import Past, running
 
@@ -24,15 +26,15 @@ def jobs(tmp_path, monkeypatch, capsys):
     return lambda *words: (main(["jobs", *words]), *capsys.readouterr())
 
 
-def job(name, killed_on=None, age_s=1000, parent="perdure-runs"):
+def job(name, killed_on=None, age_s=1000, parent="perdure-runs", other="n9", steps=10):
     """Record a job on n0 and one other node, whose rank is killed if that node is named."""
     past = Past(Path(parent, name), job=name)
     past.opened(time.time() - age_s, expected=2)
     past.attached()
-    past.attached(other := killed_on or "n9", slots=1)
+    past.attached(other := killed_on or other, slots=1)
     past.entered(0, 0, 1, 2)
     past.entered(0, 0, agent=other)
-    past.trained(0, range(1, 11))
+    past.trained(0, range(1, steps + 1))
     if killed_on:
         past.reported(past.state(other, 0, SlotPhase.GONE, round=0, step=10, exit=ExitRecord(-9)))
         past.gathered(0, 0, 1, 2)
@@ -62,7 +64,8 @@ def test_nodes_that_failed_in_several_jobs_form_a_host_list(jobs):
         job(name, node)
     Path("perdure-runs/latest").symlink_to("e")
     assert jobs("--bad-nodes") == (0, "n[1-2]\n", "")
-    assert jobs("--bad-nodes", "--min-jobs", "1")[1] == "n[1-2,5]\n"
+    assert jobs("--bad-nodes", "--min-jobs", "1")[1] == "n[1-2]\n"
+    assert jobs("--bad-nodes", "--min-jobs", "3")[1] == "\n"
     assert jobs("--bad-nodes", "perdure-runs/a", "perdure-runs/a/")[:2] == (0, "\n")
     assert jobs()[1].endswith("--exclude='n[1-2]'\n")
     first = json.loads(jobs("--json")[1])["bad_nodes"][0]
@@ -85,10 +88,11 @@ def test_a_bug_of_the_program_is_not_blamed_on_its_node(jobs, fault, listed):
 
 
 def test_injected_faults_and_crashes_at_one_line_do_not_count(jobs, monkeypatch):
-    past = running(Path("perdure-runs/a"))
-    for round in range(2):
-        past.recover(round, kind=FaultKind.SIGNAL)
-    job("b", "n1")
+    for name in "ab":
+        past = running(Path("perdure-runs", name))
+        for round in range(2):
+            past.recover(round, kind=FaultKind.SIGNAL)
+        job(f"killed-{name}", "n1")
     assert jobs("--bad-nodes", "--min-jobs", "1")[1] == "n1\n"
     monkeypatch.setattr("perdure.controller.model.incidents._is_injected", lambda _: True)
     assert jobs("--bad-nodes", "--min-jobs", "1")[1] == "\n"
@@ -98,6 +102,56 @@ def test_the_nodes_that_a_job_left_for_its_requeue_count(jobs):
     job("a", "n1")
     (job("b").path / "bad-nodes").write_text("n1\n")
     assert jobs("--bad-nodes")[1] == "n1\n"
+
+
+def with_broken_gpu(name, age_s):
+    past = job(name, age_s=age_s)
+    finding = HealthFinding(Problem.BROKEN_GPU, "GPU 0 has fallen off the bus (Xid 79)", 0)
+    past.write(NodeHealth(AgentName("n9"), 0, (finding,)))
+    found_at = past.wall
+    past.tick(30.0)
+    past.read()
+    return found_at
+
+
+def test_one_failed_health_check_lists_a_node_with_its_evidence_and_time(jobs):
+    at = with_broken_gpu("a", 1000)
+    assert jobs("--bad-nodes")[1] == "n9\n"
+    assert jobs("--bad-nodes", "--min-jobs", "2")[1] == "\n"
+    ((evidence,),) = (node["evidence"] for node in json.loads(jobs("--json")[1])["bad_nodes"])
+    assert (evidence["job"], evidence["reason"], evidence["at"]) == ("a", "broken_gpu", pytest.approx(at, abs=1))
+    when = time.strftime("%Y-%m-%d %H:%M:%S %z", time.localtime(evidence["at"]))
+    assert f"\n{when}  job a: n9 has a broken GPU (GPU 0 has fallen off the bus (Xid 79))\n" in jobs()[1]
+
+
+@pytest.mark.parametrize(("days", "listed"), [(6.9, "n9"), (7.1, "")])
+def test_a_node_leaves_the_list_after_a_week(jobs, days, listed):
+    with_broken_gpu("a", days * 24 * 3600)
+    assert jobs("--bad-nodes")[1] == f"{listed}\n"
+
+
+@pytest.mark.parametrize(("agent", "steps", "listed"), [("n9", 10, ""), ("n9.1", 10, ""), ("n9", 0, "n9")])
+def test_a_node_leaves_the_list_once_a_later_job_has_trained_on_it(jobs, agent, steps, listed):
+    job("earlier", age_s=2000)
+    with_broken_gpu("a", 1000)
+    assert jobs("--bad-nodes")[1] == "n9\n"
+    job("later", age_s=500, other=agent, steps=steps)
+    assert jobs("--bad-nodes")[1] == f"{listed}\n"
+
+
+def test_a_later_fault_does_not_keep_a_failed_check_in_force(jobs):
+    with_broken_gpu("a", 1000)
+    job("later", "n9", age_s=500)
+    assert jobs("--bad-nodes")[1] == "\n"
+
+
+def test_faults_after_which_the_node_has_trained_on_do_not_add_up(jobs):
+    for name in "ab":
+        past = running(Path("perdure-runs", name), job=name)
+        past.recover(kind=FaultKind.SIGNAL)
+        past.trained(1, range(8, 20))
+        past.read()
+    assert jobs("--bad-nodes", "--min-jobs", "1")[1] == "\n"
 
 
 def test_unreadable_directories_do_not_hide_the_others(jobs, monkeypatch):

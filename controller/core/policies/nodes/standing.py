@@ -81,8 +81,8 @@ def _announce(job: JobState) -> None:
         if node in nodes.announced:
             continue
         text = f"node {node} {doubt.reason.text} ({doubt.text}): the next attempt should avoid {node}"
-        if job.code and doubt.reason is not Reason.DRAINED:
-            job.log(BadNodeEvent(text, level="warning", node=node))
-        else:
+        if doubt.reason is Reason.DRAINED:  # the operator knows that
             job.log(BadNodeEvent(text, brief="", node=node))
+        else:
+            job.log(BadNodeEvent(text, level="warning", node=node))
     nodes.announced = list(avoided)
