@@ -207,16 +207,16 @@ def test_rolling_back_again_and_undoing_a_rollback():
     assert Attempt("a").step == 50
 
 
-@pytest.mark.parametrize(("is_lifted", "step"), [(True, 30), (False, 20)])
-def test_a_fallback_abandons_no_checkpoint_whose_quarantine_is_lifted(is_lifted, step):
+@pytest.mark.parametrize(("is_confirmed", "step"), [(False, 30), (True, 20)])
+def test_a_fallback_abandons_a_checkpoint_only_if_it_gets_further(is_confirmed, step):
     Attempt("a").train(10, 30).exit_with(75)
     shutil.rmtree("local")
     job = Attempt("a")
     quarantine.fall_back(job.state, fault_of(job.state))
     job.restart("n0/1")
     assert job.train(20).step == 10
-    if is_lifted:
-        quarantine.lift(job.state, "the job ends")
+    if is_confirmed:
+        job.report("n0/0", step=35)
     job.exit_with(75)
     rows = read_rows(Path("a"), None)
     assert [row.step for row in rows] == [10, 20, 30]

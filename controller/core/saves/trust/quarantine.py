@@ -10,7 +10,7 @@
    infrastructure (`policies/retries/infrastructure.py`), or a framework's data that has ended or cannot be built.
 2. A quarantine is an experiment, so it needs another tier or checkpoint to try. It is confirmed when the job gets
    further than before. Until then the checkpoint is not deleted, and the quarantine is lifted if the failure recurs
-   without the checkpoint or the job fails for good. A later attempt then prefers that checkpoint to the lower steps
+   without the checkpoint or the job stops or fails. A later attempt then prefers that checkpoint to the lower steps
    that were saved meanwhile. A quarantine is not stored, so that attempt judges for itself.
 3. A checkpoint that a rank cannot read (RestoreError) is quarantined on all tiers, unless rule 4 applies.
 4. A node with a broken file system can read no checkpoint. If a node fails to read two checkpoints, or the only one,
