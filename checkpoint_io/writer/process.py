@@ -512,11 +512,12 @@ class ShardWriter:
 
     def _wait_to_retry(self, task: SaveTask, pause_s: float, due: float) -> str | None:
         """Wait to retry a failed shard write and return None, or return the reason for giving up."""
-        until = monotonic() + pause_s
-        if until >= due:
+        left_s = due - monotonic()
+        if left_s <= FIRST_PAUSE_S:
             return f"the timeout of {task.order.deadline_s:g} s expires before the next try"
         with self._changed:
-            self._changed.wait_for(lambda: self._successor() or task.dropped, max(until - monotonic(), 0))
+            # The pauses shrink again near the deadline, so that a storage that returns just in time gets the shard.
+            self._changed.wait_for(lambda: self._successor() or task.dropped, min(pause_s, left_s / 2))
             successor = self._successor()
             if successor is not None and not task.dropped:
                 return f"superseded by {successor.order.save}"

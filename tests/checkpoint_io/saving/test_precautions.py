@@ -3,6 +3,7 @@
 import math
 import os
 import signal
+import sys
 from types import SimpleNamespace
 
 import pytest
@@ -104,6 +105,18 @@ def test_a_write_is_retried_although_a_precaution_is_waiting(tmp_path):
     assert writer._wait_to_retry(failing, 0.0, math.inf) is None
     writer._queues[Tier.DURABLE].append(task(20, SaveReason.INTERVAL))
     assert "superseded by step 20" in writer._wait_to_retry(failing, 0.0, math.inf)
+
+
+def test_a_pause_that_would_pass_the_deadline_is_shortened(tmp_path, monkeypatch):
+    order = WriteSave(SaveId(10, 1, 0), 0, 1, 1, 0, 0.0, 1.0, (), None, str(tmp_path))
+    failing = SimpleNamespace(order=order, dropped=False)
+    writer = ShardWriter(None, None, None)
+    pauses = []
+    monkeypatch.setattr(writer._changed, "wait_for", lambda _, pause_s: pauses.append(pause_s))
+    monkeypatch.setattr(sys.modules[ShardWriter.__module__], "monotonic", lambda: 100.0)
+    assert writer._wait_to_retry(failing, 30.0, due=120.0) is None
+    assert "expires before the next try" in writer._wait_to_retry(failing, 30.0, due=100.5)
+    assert pauses == [10.0]
 
 
 def test_an_automatic_interval_does_not_wait_for_a_precaution(tmp_path, ranks, monkeypatch):

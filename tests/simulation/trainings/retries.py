@@ -18,7 +18,9 @@ class Retry:
 
     def writers_pause_s(self, now: float) -> float | None:
         """Count a failed try. Return the time until the next one, or None if it was the last."""
-        return self._allow(now, min(process.FIRST_PAUSE_S * 2**self.tries, process.LONGEST_PAUSE_S))
+        left_s = self.due - now
+        pause_s = self._allow(now, min(process.FIRST_PAUSE_S * 2**self.tries, process.LONGEST_PAUSE_S, left_s / 2))
+        return pause_s if left_s > process.FIRST_PAUSE_S else None
 
     def daemons_pause_s(self, now: float) -> float | None:
         """The same for a daemon, whose pause equals the time since its first try."""

@@ -220,8 +220,6 @@ def _has_ended_in_outage(attempt: Attempt, *, is_stop_overdue: bool, is_on_disk:
     if directory.refusal == FAILING:  # no retry cures that error
         refused_at = attempt.copy_failed_at if is_on_disk else directory.refused_at - attempt.started_at
         return refused_at >= max(last.stepped_at, last.began_at)
-    if not is_on_disk and not last.has_failed and last.step in last.timed_out_steps:
-        return True
     return is_stop_overdue and directory.refused_at > attempt.started_at + attempt.first_stop_at
 
 

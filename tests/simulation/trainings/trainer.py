@@ -136,8 +136,6 @@ class TrueRound:
     survivors: list[Trainer] = field(default_factory=list)
     offered_at: float = inf
     skipped_steps: set[int] = field(default_factory=set)
-    timed_out_steps: set[int] = field(default_factory=set)
-    """The steps of which `save` has refused a writer's last try within `save_timeout`."""
     nodes: set[str] = field(default_factory=set)
     protection: Protection | None = None
     standbys: dict[int, set[int]] = field(default_factory=dict)
@@ -624,8 +622,6 @@ class Trainer(SimRank):
             self.clock.say(self, f"retries {save!r} in {pause_s:.1f} s")
             self._numbers[save, rank, Tier.DURABLE] += 1
             self._start(save, rank, [Tier.DURABLE], after_s=pause_s, is_periodic=False)
-        elif retry.tries != retry.max_tries and save.round == self.round:
-            self.truth.timed_out_steps.add(save.step)
         return pause_s is not None
 
     def _supersedes(self, save: SaveId, rank: int) -> bool:
