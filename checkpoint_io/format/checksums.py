@@ -15,24 +15,32 @@ class Checksums:
     """Compares the checksums that the ranks recorded in the sidecars of one checkpoint, added in any order."""
 
     def __init__(self) -> None:
-        self._written: set[tuple[str, bytes]] = set()
-        """Names and checksums of the values and plain tensors that were written."""
+        self._written: dict[tuple[str, bytes], int] = {}
+        """Names and checksums of the values and plain tensors that were written, each with the first rank to do so."""
         self._left_out: dict[tuple[str, bytes], int] = {}
         """Names and checksums of the tensors that were left out, each with the first rank that did so."""
 
     def add(self, sidecar: Sidecar | PackedSidecar) -> None:
         checks = sidecar.checks
-        self._written.update(
-            (item.fqn, item.digest or checks.get(item.fqn, b""))
-            for item in sidecar.items
-            if item.index is not None or item.file == 1
-        )
-        self._left_out.update(dict.fromkeys(checks.items() - self._left_out.keys(), sidecar.rank))
+        for item in sidecar.items:
+            if item.index is not None or item.file == 1:
+                self._written.setdefault((item.fqn, item.digest or checks.get(item.fqn, b"")), sidecar.rank)
+        for left_out in checks.items():
+            self._left_out.setdefault(left_out, sidecar.rank)
 
     def differing(self) -> tuple[str, ...]:
         """Return the names of the state entries that different ranks wrote with different contents."""
         first: dict[str, bytes] = {}
         return tuple(sorted({name for name, digest in self._written if first.setdefault(name, digest) != digest}))
+
+    def witnesses(self) -> set[int]:
+        """Return two ranks with different contents for each name that has any."""
+        first: dict[str, int] = {}
+        second: dict[str, int] = {}
+        for (name, digest), rank in self._written.items():
+            if digest and first.setdefault(name, rank) != rank:
+                second.setdefault(name, rank)
+        return {*second.values(), *(first[name] for name in second)}
 
     def lost(self) -> str:
         """Describe the tensors that a rank left out and no other rank wrote. Empty if there are none."""

@@ -13,6 +13,7 @@ from ..storage.location import Location, storage
 from .bundle import new_bundle
 from .dcp_metadata import write_metadata
 from .extra_files import read_extra_files, read_value, write_extra_files
+from .guide import encode_guide
 from .names import DCP_METADATA, MANIFEST, MCORE_METADATA
 from .pieces import COMMON, is_sharded_object
 from .save_index import BadSave, IndexEntry, SaveIndex
@@ -59,12 +60,13 @@ def write_commit_files(
             function = sidecar.function
             digests.append(digest)
             index.add(sidecar)
-            bundle(data, digest)
+            bundle.add(data, digest)
         digest = checkpoint_digest(digests)
         if digest != order.digest:
             found = f"the sidecars in {directory.name} have the digest {digest.hex()}"
             raise BadSave(f"{found}, the ranks reported {order.digest.hex()}")
         entries = index.entries()
+        bundle.guide = encode_guide(index.guide(entries))
         differing = index.checksums.differing()
         names = index.file_names()
         write_extra_files(directory, read_extra_files(directory, (entry.item for entry in entries)))

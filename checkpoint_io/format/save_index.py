@@ -8,13 +8,16 @@ Tensors that are sharded in the same way share one `Tiling`, which is checked on
 
 import math
 import struct
+from array import array
 from collections.abc import Sequence
 from dataclasses import dataclass, field
+from itertools import chain, compress
 from typing import NamedTuple
 
 from msgspec.structs import replace
 
 from .checksums import Checksums
+from .guide import COORDINATE, RANK, Guide
 from .names import data_name
 from .pieces import PIECES, as_chunk, parse_piece
 from .sidecar import Item, PackedItem, PackedSidecar
@@ -65,12 +68,14 @@ class _Name:
 
     lowest, item, form: the first rank that has the name, its item, and the id of its shape and dtype.
     is_per_rank: the item is a value or a whole plain tensor, not a DTensor chunk.
+    is_piece: the item is one of Megatron's pieces, and the name is its key.
     """
 
     lowest: int
     item: Item
     form: int
     is_per_rank: bool
+    is_piece: bool
     rows: bytearray = field(default_factory=bytearray)
 
 
@@ -88,8 +93,8 @@ class SaveIndex:
         """An id for each pair of shape and dtype, in order of appearance."""
         self._tiles: dict[Tile, int] = {}
         """An id for each tile, in order of appearance."""
-        self._empty: set[str] = set()
-        """The names for which some rank has an empty shard."""
+        self._empty: dict[str, int] = {}
+        """The lowest rank that has an empty shard, by name."""
         self._held: dict[str, int] = {}
         """For each name that was left to another writer, the lowest rank that left it."""
 
@@ -115,12 +120,12 @@ class SaveIndex:
                 cut = cut + str(piece[1]).encode()
             tile, form, is_whole, is_empty = cuts.get(cut) or cuts.setdefault(cut, self._cut_of(_unpacked(item)))
             if is_empty:
-                self._empty.add(fqn)  # an empty shard of a tensor that does not divide evenly
+                self._empty.setdefault(fqn, rank)  # an empty shard of a tensor that does not divide evenly
                 continue
             name = names.get(fqn)
             is_per_rank = item.file == 1 or (is_whole and item.index is not None)
             if name is None:
-                name = names[fqn] = _Name(rank, _unpacked(item), form, is_per_rank)
+                name = names[fqn] = _Name(rank, _unpacked(item), form, is_per_rank, is_piece=piece is not None)
             elif name.is_per_rank and is_per_rank:
                 continue  # each rank has one of its own
             if form != name.form:
@@ -144,7 +149,7 @@ class SaveIndex:
     def entries(self) -> list[IndexEntry]:
         """Return the index entry of every saved tensor and value. Add all sidecars first. Raises BadSave."""
         split = self._split_names()
-        if unwritten := self._empty.difference(self._names):
+        if unwritten := self._empty.keys() - self._names.keys():
             raise BadSave(f"{min(unwritten)!r} has only empty shards")
         if unwritten := self._held.keys() - self._names.keys() - split:
             fqn = min(unwritten)
@@ -170,6 +175,32 @@ class SaveIndex:
                 lengths = [tail.at + tail.length - head.item.data_at]
             entries.append(IndexEntry(item, tilings[cut], files, places, lengths))
         return entries
+
+    def guide(self, entries: Sequence[IndexEntry]) -> Guide:
+        """Return the guide to the sidecars. entries: the result of `entries`."""
+        ranks = [rank for rank, _ in self._files]
+        witnesses = self.checksums.witnesses()
+        names: dict[str, tuple[int, int]] = {}
+        tilings: dict[Tiling, int] = {}
+        writers: dict[bytes, int] = {}
+        for entry in entries:
+            fqn = entry.item.fqn
+            written = [ranks[file] for file in entry.files]
+            # The checksums of a DTensor's chunks are not kept, so a restore must compare all that were written twice.
+            if not all(entry.tiling.counts) and not self._names[fqn].is_piece:
+                witnesses.update(written)
+            first_writers = array(RANK, compress(written, entry.tiling.counts)).tobytes()
+            names[fqn] = tilings.setdefault(entry.tiling, len(tilings)), writers.setdefault(first_writers, len(writers))
+        first_ranks = {name.lowest for name in self._names.values() if not name.is_piece}
+        first_ranks.update(self._held.values(), self._empty.values())
+        coordinates = [chain.from_iterable(chain.from_iterable(tiling.tiles)) for tiling in tilings]
+        return Guide(
+            names=names,
+            tilings=[array(COORDINATE, each).tobytes() for each in coordinates],
+            writers=list(writers),
+            witnesses=sorted(witnesses),
+            first_ranks=sorted(first_ranks),
+        )
 
     def _split_names(self) -> set[str]:
         """Return the tensors that some rank has saved as the parts of a subclass.

@@ -35,6 +35,7 @@ from ...protocol.host.notes import described
 from ..directory.catalog import committed_directory
 from ..format.bundle import Bundle, NoBundle
 from ..format.directory_key import NoKey, contents_of, is_seal, read_keys
+from ..format.guide import Guide, decode_guide
 from ..format.marks import mark_bad
 from ..format.names import local_name, sidecar_name
 from ..format.save_index import lies_in
@@ -238,6 +239,18 @@ class Shards:
         if self._local is None and self._bundle is None and self.resume.writing is None:
             return None
         return self._where.rank if self.same_world else None
+
+    @cached_property
+    def guide(self) -> Guide | None:
+        """The checkpoint's guide, if it has an intact one, and all shards are read from the durable tier."""
+        if self._local is not None or self.resume.writing is not None or self._bundle is None:
+            return None
+        try:
+            guide = decode_guide(self._bundle.guide())
+        except BadFormat:
+            return None
+        world = range(self.resume.world_size)
+        return guide if all(rank in world for rank in (*guide.witnesses, *guide.first_ranks)) else None
 
     def is_near(self, rank: int) -> bool:
         """Whether the shard can be read without a transfer between nodes."""

@@ -38,6 +38,7 @@ from ..state.dtensors import is_dtensor, local_of
 from ..state.kinds import PER_RANK
 from ..state.ownership import Chunk
 from ..state.subclasses import PLAIN_TENSOR_TYPES
+from .guided import Wanted
 from .locate import RestoreError, dtype_of
 
 if TYPE_CHECKING:
@@ -319,6 +320,19 @@ class Plan:
         left_to = dict(zip(own.held, own.writers, strict=False))
         unseen = {left_to.get(fqn, -1) for fqn in self._unseen}
         return None if -1 in unseen else sorted(unseen)
+
+    def wanted(self) -> Wanted:
+        """Return all that the state needs, by the names in a checkpoint's guide."""
+        boxes = grouped((_key_of(fqn), need.box) for fqn, need in self._needs.items())
+        return dict.fromkeys(self._values, ()) | {key: tuple(each) for key, each in boxes.items()}
+
+    def sources(self) -> set[int]:
+        """Return the ranks that wrote the wanted data of `source_rank`, as far as its sidecar names them."""
+        return {self._sources.get(fqn, -1) for fqn in (*self._needs, *self._values)} - {-1}
+
+    def has_misfits(self) -> bool:
+        """Whether any shard so far has an item that does not fit the state."""
+        return any(offer.misfits for offer in self._offers.values())
 
     def _misfit(self, item: Item, need: RequiredTensor | None) -> str:
         """Return why the saved item does not fit the state, or an empty string if it fits."""

@@ -7,9 +7,9 @@ A restore has four steps:
 - `plan` decides which part of which shard is read, or reports what does not fit;
 - `shard_reader` reads the values and then the tensors, so that nothing changes unless all values can be read.
 
-The rank's own sidecar is read first, then the sidecars that it names, and all sidecars only if something is still
-missing. A shard that fails verification is read from its next location. The restore fails if no location is left and
-no other shard has the same data.
+The rank's own sidecar is read first, then the sidecars that it names, then those that the checkpoint's guide names, and
+all sidecars only if something is still missing. A shard that fails verification is read from its next location. The
+restore fails if no location is left and no other shard has the same data.
 
 Values other than tensors are pickled. A value that is more than safe data (see `values`) is unpickled only if this job
 committed the checkpoint, if this user sealed it (`directory_key`), or if the caller trusts it.
@@ -41,6 +41,7 @@ from ..state.kinds import ResizingState, is_attribute_object, late_entries
 from ..state.secret_texts import has_placeholder, with_other_texts, with_own_secrets
 from ..state.sharded import ShardedState, Wrappers
 from ..state.values import NotData, NoValue, as_data, as_object, packed_in
+from .guided import writers_of_wanted
 from .locate import BadShard, FoundShard, RestoreError, ShardLocations, Shards
 from .outages import is_other_checkpoint_readable
 from .plan import MismatchReasons, Plan, StateMismatch
@@ -315,6 +316,7 @@ class _Passes:
             self._add(sidecar)
         if self._shards.own is not None:
             self._plan_with_writers(own)
+        self._plan_with_guide(own)
         self._complete_plan()
         self._refuse_ambiguous_weights()
 
@@ -324,6 +326,21 @@ class _Passes:
             self._add_sidecars(others)
         if others is not None:
             self._plan.choose(rank for rank in (own.rank, *others) if rank in self._shards.present)
+
+    def _plan_with_guide(self, own: Sidecar) -> None:
+        """Plan with the shards that overlap the state, and with those that show in which names the ranks differed."""
+        shards = self._shards
+        plan = self._plan
+        if plan.complete or shards.guide is None:
+            return
+        writers = writers_of_wanted(shards.guide, plan.wanted())
+        if writers is None:
+            return
+        ranks = writers | plan.sources() | {own.rank, *shards.guide.witnesses}
+        self._add_sidecars(sorted(rank for rank in ranks if 0 <= rank < shards.resume.world_size))
+        # Another rank's plain tensor of that name may still fit.
+        if not plan.has_misfits():
+            plan.choose(rank for rank in ranks if rank in shards.present)
 
     def _add(self, sidecar: Sidecar) -> None:
         self._plan.add(sidecar)
@@ -335,7 +352,8 @@ class _Passes:
         if not self._plan.unproven_weights():
             return
         resume = self._shards.resume
-        self._add_sidecars(range(resume.world_size))
+        guide = self._shards.guide
+        self._add_sidecars(range(resume.world_size) if guide is None else guide.witnesses)
         self._plan.refuse_ambiguous(resume.world_size)
         self._shards.raise_if_lost()
 

@@ -48,7 +48,8 @@ def of_missing_ranks(resume: Resume, where: ShardLocations, parts: Container[str
     present = set[str]()
     missing = set[str]()
     shards = Shards(resume, where, wanted=())
-    for sidecar in shards.locate(filter(shards.is_near, range(resume.world_size))):  # not worth fetching a shard for
+    ranks = range(resume.world_size) if shards.guide is None else shards.guide.first_ranks
+    for sidecar in shards.locate(filter(shards.is_near, ranks)):  # not worth fetching a shard for
         if sidecar.rank < where.world_size:
             present.update(sidecar.held, (item.fqn for item in sidecar.items))
         else:

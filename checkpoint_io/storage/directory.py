@@ -19,6 +19,7 @@ from ...protocol.host.files import (
     remove_file,
     rename_durably,
     reserve,
+    start_writing,
     sync_directory,
     write_all,
     write_atomic,
@@ -256,11 +257,12 @@ def free_space_below(directory: Path, needed_bytes: int) -> int | None:
     return None
 
 
-def write_new_file(path: Path, contents: Iterable[bytes]) -> None:
+def write_new_file(path: Path, contents: Iterable[bytes | memoryview]) -> None:
     """Write and sync a file that must not exist yet. It is visible while it is incomplete."""
     with open(path, "xb", buffering=0) as file:
         for data in contents:
             write_all(file.fileno(), data)
+            start_writing(file.fileno(), file.tell() - len(data), len(data))
         os.fsync(file.fileno())
 
 

@@ -1,7 +1,8 @@
 """Reads a committed checkpoint for a copy, and verifies each file against its digest on the way."""
 
+import mmap
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
 from itertools import islice
@@ -10,6 +11,7 @@ from typing import NamedTuple
 import xxhash
 
 from ...format import names
+from ...format.bundle import Bundle, NoBundle
 from ...format.pieces import COMMON
 from ...format.shards import read_all, read_commit_file, read_manifest
 from ...format.side_files import NamedFiles, files_for_copy
@@ -35,7 +37,7 @@ class DataFileCopy(NamedTuple):
 
     name: str
     size: int
-    chunks: Iterator[bytes]
+    chunks: Iterator[bytes | memoryview]
 
 
 class CopySource:
@@ -58,11 +60,15 @@ class CopySource:
         self.sidecars = [sidecar for sidecar, _ in found]
         self.digests = [digest for _, digest in found]
 
-    def data_files(self, progress: Progress) -> Iterator[DataFileCopy]:
+    def data_files(self, progress: Progress, *, reuses_memory: bool) -> Iterator[DataFileCopy]:
+        """reuses_memory: a chunk is valid only until the next one is taken. New pages cost more than the read."""
+        buffers: list[memoryview] = []
+        if reuses_memory:
+            buffers = [memoryview(mmap.mmap(-1, CHUNK)) for _ in range(_reads_ahead(self.directory) + 1)]
         for sidecar in self.sidecars:
             for number, file in enumerate(sidecar.files):
                 name = names.data_name(sidecar.rank, number)
-                yield DataFileCopy(name, file.size, verified_chunks(self.directory / name, file, progress))
+                yield DataFileCopy(name, file.size, verified_chunks(self.directory / name, file, progress, buffers))
 
     def sidecar_files(self) -> NamedFiles:
         """Yield the name and content of each sidecar. Raises CopyError, OSError."""
@@ -88,6 +94,13 @@ class CopySource:
         for name in (names.MCORE_METADATA, names.MANIFEST):
             yield name, storage(self.directory / name).read_limited()
 
+    def guide(self) -> bytes:
+        """Return the encoded guide to the sidecars, or empty bytes if there is no intact one. A copy can do without."""
+        try:
+            return Bundle(self.directory, self.manifest.world_size, checkpoint_digest(self.digests)).guide()
+        except NoBundle:
+            return b""
+
     def side_files(self) -> NamedFiles:
         """Like `sidecar_files`, for the side files on which a resume depends."""
         try:
@@ -96,13 +109,31 @@ class CopySource:
             raise CopyError(f"a side file of {self.directory} cannot be copied: {error}") from error
 
 
-def verified_chunks(path: Location, file: DataFile, progress: Progress) -> Iterator[bytes]:
-    """Yield the chunks of a data file, each checked against its digest. Raises CopyError, OSError."""
-    ahead = storage(path).reads_at_once(busy_cores=1)
+def _reads_ahead(path: Location) -> int:
+    return storage(path).reads_at_once(busy_cores=1)
 
-    def read(reader: OpenFile, number: int) -> bytes:
+
+def _read_into(buffer: memoryview, reader: OpenFile, at: int) -> memoryview:
+    """Fill `buffer` from offset `at`, and return the filled part. That is shorter if the file ends first."""
+    read_into = reader.prepare_range(at, at + len(buffer))
+    filled = 0
+    while filled < len(buffer) and (count := read_into([buffer[filled:]], at + filled)):
+        filled += count
+    return buffer[:filled]
+
+
+def verified_chunks(
+    path: Location, file: DataFile, progress: Progress, buffers: Sequence[memoryview]
+) -> Iterator[bytes | memoryview]:
+    """Yield the chunks of a data file, each checked against its digest. Raises CopyError, OSError.
+
+    buffers: receive the chunks in turn. If there are none, each chunk gets new memory.
+    """
+    ahead = _reads_ahead(path)
+
+    def read(reader: OpenFile, number: int) -> bytes | memoryview:
         at = number * CHUNK
-        chunk = reader.read_at(CHUNK, at)
+        chunk = _read_into(buffers[number % len(buffers)], reader, at) if buffers else reader.read_at(CHUNK, at)
         if xxhash.xxh3_64_intdigest(chunk) != file.digests[number]:
             raise CopyError(f"{path} is damaged: bytes {at} to {at + len(chunk)} are not what was written")
         return chunk

@@ -1,20 +1,25 @@
 """`perdure checkpoints copy`: a verified copy of a checkpoint, or nothing."""
 
+import random
 import shutil
 import signal
 import subprocess
 import sys
+import tracemalloc
 from pathlib import Path
 
 import msgspec
 import pytest
 
+from perdure.checkpoint_io.directory.commit import commit
 from perdure.checkpoint_io.format.directory_key import make_key, path_of, read_keys
 from perdure.checkpoint_io.format.marks import mark_bad
 from perdure.checkpoint_io.format.names import data_name, saving_name
+from perdure.checkpoint_io.format.sidecar import CHUNK, Item, checkpoint_digest
 from perdure.cli.checkpoints.copying import CopyError, copy, open_source, take_key
+from perdure.protocol.checkpoints import CommitOrder
 
-from ...checkpoint_io.sample_checkpoints import flip_bit
+from ...checkpoint_io.sample_checkpoints import flip_bit, write_shard
 from ..checkpoint_directories import call, objects, published, save_of, steps
 
 
@@ -33,6 +38,22 @@ def test_a_copy_is_a_valid_checkpoint(save: Path, tmp_path: Path, capsys: pytest
     code, _, err = call(capsys, "copy", "--save", to, "--step", 20, to)
     assert code == 1
     assert "already exists" in err
+
+
+def test_a_file_of_several_chunks_is_copied_without_new_memory_for_each(tmp_path: Path) -> None:
+    data = random.Random(5).randbytes(2 * CHUNK + 5)
+    item = Item("w", ("w",), (len(data),), (0,), (len(data),), "uint8", None, 0, 0, len(data), 0, len(data))
+    digest = write_shard(tmp_path / saving_name(save_of(10)), save_of(10), 0, 1, [item], data)
+    commit(tmp_path, CommitOrder(save_of(10), 1, checkpoint_digest([digest])), created=1.0)
+    source = open_source(tmp_path / "iter_0000010")
+    tracemalloc.start()
+    try:
+        final = copy(source, tmp_path / "to", lambda _: None)
+        _, peak = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert (final / data_name(0, 0)).read_bytes() == data
+    assert peak < CHUNK
 
 
 def test_the_key_is_copied_with_sealed_values(save: Path, tmp_path: Path) -> None:

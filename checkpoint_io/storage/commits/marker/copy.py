@@ -53,7 +53,7 @@ def add_copy(store: CheckpointStore, root: ObjectPath, source: CopySource, progr
 
 def _upload(source: CopySource, root: ObjectPath, directory: ObjectPath, progress: Progress) -> CommitOrder:
     """Upload the shards into `directory`, and return the order that commits them."""
-    for file in source.data_files(progress):
+    for file in source.data_files(progress, reuses_memory=False):
         (directory / file.name).upload(file.chunks, file.size, is_new=True)
     for name, content in source.side_files():
         (directory / name).write(content)

@@ -48,10 +48,10 @@ def _check_room(root: Path, needed: int) -> None:
 
 
 def _fill(directory: Path, source: CopySource, progress: Progress) -> None:
-    for file in source.data_files(progress):
+    for file in source.data_files(progress, reuses_memory=True):
         write_new_file(directory / file.name, file.chunks)
     for name, content in chain(source.small_files(), source.side_files()):
         write_atomic(directory / name, content)
     items = read_sidecar(directory, 0).sidecar.items
     write_extra_files(directory, read_extra_files(directory, items))
-    write_bundle(directory, source.digests)
+    write_bundle(directory, source.digests, source.guide())
