@@ -23,7 +23,7 @@ from ..format.commit_files import MCORE
 from ..format.extra_files import read_extra_files
 from ..format.names import DCP_METADATA, MANIFEST, MCORE_METADATA, committed_step, data_name
 from ..format.pieces import COMMON
-from ..format.shards import read_commit_file, read_manifest, read_sidecar
+from ..format.shards import digest_of_commit_file, read_manifest, read_sidecar
 from ..format.side_files import verify_archives
 from ..format.sidecar import CHUNK, BadFormat, DataFile, Manifest, Sidecar, checkpoint_digest, digest_of
 from ..storage.commits.found import FoundKind
@@ -131,7 +131,7 @@ def _verify_directory(directory: Location, manifest: Manifest, first: list[Sidec
         common.insert(0, (MCORE_METADATA, digest_of(MCORE).hex()))
     for name, wanted in ((DCP_METADATA, manifest.metadata), *common):
         try:
-            if digest_of(read_commit_file(directory, name, manifest)).hex() != wanted:
+            if digest_of_commit_file(directory, name, manifest).hex() != wanted:
                 problems.append(f"{name} is corrupt: its digest differs")
         except OSError as error:
             problems.append(f"{name}: {error}")

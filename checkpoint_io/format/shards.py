@@ -6,20 +6,30 @@ The data itself is checked only by `directory/verify.py` and by restores.
 import re
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import Executor
-from contextlib import suppress
+from contextlib import closing, suppress
 from functools import partial
 from typing import Generic, NamedTuple, TypeVar
 
 from msgspec.structs import replace
 
 from ...protocol.checkpoints import SaveEvent, SaveId, SaveReport, Tier
-from ...protocol.host.limited_reads import RECORD_LIMIT, FileTooLarge
+from ...protocol.host.limited_reads import RECORD_LIMIT, FileTooLarge, check_size
 from ...protocol.host.threads import InlineFallbackExecutor
 from ..storage.interface import SmallFileReader
 from ..storage.location import Location, storage
 from .names import DCP_METADATA, MANIFEST, MANIFEST_LIMIT, MCORE_METADATA, data_name, sidecar_name
 from .overwritten import is_overwritten
-from .sidecar import BadFormat, Manifest, PackedSidecar, Sidecar, SidecarT, decode_manifest, decode_with_digest
+from .sidecar import (
+    CHUNK,
+    BadFormat,
+    Manifest,
+    PackedSidecar,
+    Sidecar,
+    SidecarT,
+    decode_manifest,
+    decode_with_digest,
+    new_digest,
+)
 
 _BATCH = 128
 """Sidecars that are read before the first of them is decoded."""
@@ -66,12 +76,26 @@ def read_sidecar(directory: Location, rank: int) -> ReadSidecar[Sidecar]:
 
 def read_commit_file(directory: Location, name: str, manifest: Manifest) -> bytes:
     """Read a file that the commit has written, within a limit that grows with the checkpoint. Raises OSError."""
+    return storage(directory / name).read_limited(_commit_file_limit(name, manifest))
+
+
+def digest_of_commit_file(directory: Location, name: str, manifest: Manifest) -> bytes:
+    """Return `digest_of` such a file, without holding it in memory: `.metadata` may have a gigabyte. Raises OSError."""
+    digest = new_digest()
+    with closing(storage(directory / name).open()) as file:
+        check_size(str(directory / name), file.size, _commit_file_limit(name, manifest))
+        for at in range(0, file.size, CHUNK):
+            digest.update(file.read_at(CHUNK, at))
+    return digest.digest()
+
+
+def _commit_file_limit(name: str, manifest: Manifest) -> int:
     limit = RECORD_LIMIT
     if name == DCP_METADATA:
         limit += manifest.world_size * _METADATA_BYTES_PER_RANK
     elif name != MCORE_METADATA:
         limit += manifest.nbytes  # a file such as `common.pt` is a copy of a saved value
-    return storage(directory / name).read_limited(limit)
+    return limit
 
 
 def save_id_in(directory: Location) -> SaveId | None:

@@ -2,13 +2,14 @@
 
 import os
 import random
+import tracemalloc
 from pathlib import Path
 
 import pytest
 
 from perdure.checkpoint_io.directory.commit import commit
 from perdure.checkpoint_io.directory.verify import verify_save, verify_shard
-from perdure.checkpoint_io.format.names import saving_name
+from perdure.checkpoint_io.format.names import DCP_METADATA, saving_name
 from perdure.checkpoint_io.format.sidecar import CHUNK, BadFormat, Item, checkpoint_digest, decode_sidecar
 from perdure.protocol.checkpoints import CommitOrder, SaveId
 
@@ -120,6 +121,20 @@ def test_files_of_several_chunks(tmp_path: Path) -> None:
     flip_bit(folder / "__0_0.distcp", (size - 1) * 8)
     assert len(problems(folder)) == 2
     assert len(verify_shard(folder, 0)) == 2
+
+
+def test_a_large_metadata_file_is_not_held_in_memory(folder: Path) -> None:
+    os.truncate(folder / DCP_METADATA, 3 * CHUNK)
+    tracemalloc.start()
+    try:
+        assert problems(folder) == [f"{DCP_METADATA} is corrupt: its digest differs"]
+        _, peak = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert peak < 2 * CHUNK
+    os.truncate(folder / DCP_METADATA, 1 << 40)
+    [problem] = problems(folder)
+    assert "the limit is" in problem
 
 
 def test_verification_can_be_abandoned(folder: Path) -> None:
