@@ -130,6 +130,63 @@ def test_a_killed_peer_is_distinguished_from_a_local_fault() -> None:
         assert ranks[1].finish()[1] == "1.0\n"
 
 
+BEFORE_FIRST_USE = """
+    import contextlib, socket
+    from perdure.worker_runtime.collectives import gloo
+    def group_and_port():
+        before = set(gloo._listeners)
+        group = dist.new_group(timeout=timedelta(seconds=600))
+        fd = next(fd for fd, inode in gloo._fds()[0] if inode in gloo._listeners - before)
+        with socket.socket(fileno=os.dup(fd)) as listener:
+            return group, socket.htons(listener.getsockname()[1])
+    def group_with_roles():
+        # Of two ranks on one host, gloo lets the one with the lower port, in network byte order, wait for the other.
+        for _ in range(50):
+            group, port = group_and_port()
+            ports = [None, None]
+            dist.all_gather_object(ports, port)
+            if (ports[0] < ports[1]) == (ROLE == "listens"):
+                return group
+    @perdure.resilient
+    def train(round):
+        dist.init_process_group("gloo", timeout=timedelta(seconds=600))
+        if round.index == 0:
+            os.environ["TORCH_GLOO_LAZY_INIT"] = LAZY
+            group = group_with_roles()
+            del os.environ["TORCH_GLOO_LAZY_INIT"]
+            round.ping(1)
+            if round.rank == 1:
+                time.sleep(1000)
+            with contextlib.suppress(RuntimeError):  # until the peer is dead
+                dist.barrier()
+            work = dist.barrier(group, async_op=True)
+            with contextlib.suppress(RuntimeError):
+                work.wait(timedelta(seconds=0.2))
+            round.ping(2)
+            work.wait()
+        return dist.get_world_size()
+    print(train())
+"""
+
+
+@pytest.mark.parametrize(("lazy", "role"), [("0", "listens"), ("1", "listens"), ("1", "connects")])
+def test_a_peers_death_before_a_groups_first_use_costs_no_more_if_that_is_lazy(lazy: str, role: str) -> None:
+    head = f"LAZY, ROLE = {lazy!r}, {role!r}\n"
+    survivor, victim = ranks = [Rank(BEFORE_FIRST_USE, slot=f"n0/{index}", torch=True, head=head) for index in range(2)]
+    with trainers(*ranks):
+        _enter(ranks, 0, [rank.expect(Ready) for rank in ranks])
+        victim.wait_page(1)
+        victim.process.kill()
+        survivor.wait_page(2)
+        began = time.monotonic()
+        survivor.send(Interrupt(0, "one is dead"))
+        ready = survivor.expect_ready()
+        assert time.monotonic() - began < 5.0
+        _enter([survivor], 1, [ready])
+        survivor.expect(Returned)
+        assert survivor.finish()[:2] == (0, "1\n")
+
+
 @pytest.mark.release
 def test_debug_wrapped_groups_keep_their_timeout_and_report_peer_errors() -> None:
     """torch's debug mode wraps each backend in another one, which has its own error text for a lost peer."""
