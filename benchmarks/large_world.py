@@ -4,6 +4,7 @@
 
 Those three processes and the controller are real. The other ranks are simulated: by torch's fake backend, real
 connections and requests to the store, their agents' reports, and their files in `save` (`peers/large_world/`).
+Megatron's three gloo groups are real. No other member of theirs exists, so the job fails if they look for one.
 
 The job starts, trains, saves each kind of checkpoint, and restarts with new processes after an exception in another
 rank. Bridge runs on the CPU, in the environment build/cuda that `bin/test` installs. Local shards are not replicated,
@@ -33,7 +34,7 @@ from harness import (
 SIMULATION = PEERS / "large_world"
 sys.path += [str(PEERS), str(SIMULATION)]
 
-from meter import FOLDER, MEASURES  # noqa: E402
+from meter import COUNTS, FOLDER  # noqa: E402
 from other_agents import OtherAgents, agents_for  # noqa: E402
 
 from perdure.protocol.transport.listener import ensure_descriptors  # noqa: E402
@@ -106,26 +107,38 @@ def parts_of(job: Job) -> Parts:
     return parts
 
 
+def restart_of(parts: Parts) -> Counter[str]:
+    """Return the work from the fault to the end of the next step."""
+    return sum((work for name, work in parts.items() if name.startswith("restart")), Counter[str]())
+
+
 def restart_cpu_s(parts: Parts, *roles: str) -> float:
-    """Return the CPU time of these processes from the fault to the end of the next step."""
-    restart = sum((work for name, work in parts.items() if name.startswith("restart")), Counter[str]())
-    return sum(restart[f"{role}.cpu_us"] for role in roles) / 1e6
+    return sum(restart_of(parts)[f"{role}.cpu_us"] for role in roles) / 1e6
 
 
 def print_parts(world_size: int, parts: Parts) -> None:
-    counts = [f"rank.{measure}" for measure in MEASURES[1:]] + ["agent.files", "daemon.files"]
-    table = [[f"{world_size} ranks", *(f"{role}.cpu_s" for role in ROLES), *counts]]
+    counts = [f"rank.{measure}" for measure in COUNTS] + ["agent.files", "daemon.files"]
+    times = [*(f"{role}.cpu" for role in ROLES), "rank.checksums", "rank.gloo"]
+    table = [[f"{world_size} ranks", *(f"{each}_s" for each in times), *counts]]
     for name, work in parts.items():
-        seconds = [f"{work[f'{role}.cpu_us'] / 1e6:.2f}" for role in ROLES]
+        seconds = [f"{work[f'{each}_us'] / 1e6:.3f}" for each in times]
         table.append([name, *seconds, *(str(work[count]) for count in counts)])
     print_table(table)
     print(f"CPU time of the restart's critical path, in rank and agent: {restart_cpu_s(parts, 'rank', 'agent'):.1f} s")
-    print(f"beside it, in the daemon: {restart_cpu_s(parts, 'daemon'):.1f} s\n", flush=True)
+    print(f"beside it, in the daemon: {restart_cpu_s(parts, 'daemon'):.1f} s")
+    restart = restart_of(parts)
+    gloo_s = restart["rank.gloo_us"] / 1e6
+    print(f"Megatron's {restart['rank.gloo_groups']} unused gloo groups in the restart: {gloo_s:.3f} s")
+    if "durable checkpoint" in parts:
+        first_s, later_s = (parts[f"{tier} checkpoint"]["rank.checksums_us"] / 1e6 for tier in ("local", "durable"))
+        print(f"comparison of checksums: {first_s:.3f} s in a round's first save, then {later_s:.3f} s (aim: 0.1 s)")
+    print(flush=True)
 
 
 def main() -> None:
     parser = argument_parser(__doc__.partition("\n")[0])
     parser.add_argument("--ranks", type=int, nargs="+", default=[128, 1024, 8192], help="multiples of 32")
+    parser.add_argument("--pieces", type=int, default=400, help="checksums that each other rank has to compare")
     parser.add_argument("--writer", choices=("perdure", "megatron"), default="perdure", help="of durable checkpoints")
     parser.add_argument("--splits", action="store_true", help="as if torch split each group off the default group")
     options = parse_options(parser, ranks=[128, 1024])

@@ -44,6 +44,11 @@ def test_the_work_of_a_rank_its_agent_and_its_daemon_grows_no_faster_than_the_wo
         for count in ("agent.files", "daemon.files"):
             assert large[part][count] <= small[part][count] + NOISE, (part, count)
 
+    # The groups are real, and their other members do not exist. So none has looked for them.
+    assert large["groups"]["rank.gloo_groups"] == large["restart: groups"]["rank.gloo_groups"] == 3
+    assert large["local checkpoint"]["rank.checksums_us"] > 0
+    assert large["durable checkpoint"]["rank.checksums_us"] > 0
+
     # The meters have seen the work that does grow.
     assert large["groups"]["rank.proc"] > LARGE
     assert large["groups"]["rank.store"] > 0

@@ -19,8 +19,11 @@ from typing import Any
 
 FOLDER = "LARGE_WORLD_FOLDER"
 """The environment variable with the job's directory."""
-MEASURES = ("cpu_us", "store", "gathers", "files", "proc")
-"""CPU time, requests to the store, calls of `all_gather_object`, and file operations outside and inside /proc."""
+TIMES = ("cpu_us", "checksums_us", "gloo_us")
+"""CPU time: in all, in the comparison of checksums, and in the creation and the abort of Megatron's gloo groups."""
+COUNTS = ("gloo_groups", "store", "gathers", "files", "proc")
+"""Those groups, requests to the store, calls of `all_gather_object`, and file operations outside and inside /proc."""
+MEASURES = TIMES + COUNTS
 FILE_FUNCTIONS = ("stat", "lstat", "readlink")
 FILE_EVENTS = {"open", "os.listdir", "os.scandir", "os.mkdir", "os.rename", "os.remove", "os.link", "os.utime"}
 """The audit events of file operations. FILE_FUNCTIONS have none."""
@@ -125,6 +128,18 @@ class Meter:
             if function in support:
                 support.add(counted)
         return counted
+
+    def timing(self, measure: str, function: Callable[..., Any]) -> Callable[..., Any]:
+        """Return a wrapper of `function` that adds the calling thread's CPU time to `measure`."""
+
+        def timed(*args: object, **kwargs: object) -> Any:
+            began = time.thread_time()
+            try:
+                return function(*args, **kwargs)
+            finally:
+                self._values[MEASURES.index(measure)] += int(1e6 * (time.thread_time() - began))
+
+        return timed
 
     def counting(self, measure: str, function: Callable[..., Any]) -> Callable[..., Any]:
         """Return a wrapper of `function` that counts its calls as `measure`."""

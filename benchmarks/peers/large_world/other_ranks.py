@@ -7,32 +7,35 @@ rank 0 is the slowest rank in every part.
 import os
 import sys
 import time
+from datetime import timedelta
 from functools import partial
 
 import msgspec
+import numpy as np
 import torch
 import torch.distributed as dist
+from megatron.core import parallel_state
 from meter import Meter
 from torch.testing._internal.distributed import fake_pg
 
 from perdure.checkpoint_io.format.sidecar import digest_of
 from perdure.checkpoint_io.restore import unrequested_tensors
 from perdure.checkpoint_io.saving.replicas import ReplicaFinder
-from perdure.worker_runtime.collectives import hooks
+from perdure.integrations.megatron.lazy_gloo import GROUPS
+from perdure.worker_runtime.collectives import gloo, hooks
 from perdure.worker_runtime.rank.rescue import state_backups
 from perdure.worker_runtime.training.exchange import Exchange
 
 CONNECT_S = 600.0
-PIECES = 400
-"""The checksums of each other rank. This is an estimate for a large model with a distributed optimizer."""
+GLOO_TIMEOUT = timedelta(seconds=30)
+"""How long a real gloo group would look for its other members, which do not exist."""
 STORE_REQUESTS = ("set", "get", "add", "check", "wait", "append", "compare_set", "multi_get", "multi_set", "delete_key")
 
 
 def use_fake_backend() -> None:
-    """Let torch's fake backend have the names of NCCL and gloo, by which perdure decides what a group needs."""
-    for name in ("nccl", "gloo"):
-        dist.Backend._plugins[name.upper()] = dist.Backend._BackendPlugin(fake_pg._create_fake_pg, True)
-        dist.Backend.backend_capability[name] = ["cpu"]
+    """Let torch's fake backend have the name of NCCL, by which perdure decides what a group needs."""
+    dist.Backend._plugins["NCCL"] = dist.Backend._BackendPlugin(fake_pg._create_fake_pg, True)
+    dist.Backend.backend_capability["nccl"] = ["cpu"]
     receive = dist.P2POp.__init__
 
     def receive_zeros(self, operation, tensor, *args, **kwargs):
@@ -50,6 +53,27 @@ def use_fake_backend() -> None:
     state_backups.gather = gather_other_states
 
 
+def measure_gloo(meter: Meter) -> None:
+    """Count the gloo groups of this rank, and time the creation and the abort of Megatron's. These are real."""
+    dist.Backend._ensure_backend_registered("gloo")
+    plugin = dist.Backend._plugins["GLOO"]
+    create_group = parallel_state.create_group
+    timed_create_group = meter.timing("gloo_us", create_group)
+
+    def create_backend(options, backend_options):
+        options.timeout = GLOO_TIMEOUT
+        meter.count("gloo_groups")
+        return plugin.creator_fn(options, backend_options)
+
+    def create_any_group(*args, **kwargs):
+        create = timed_create_group if kwargs.get("group_desc") in GROUPS else create_group
+        return create(*args, **kwargs)
+
+    dist.Backend._plugins["GLOO"] = plugin._replace(creator_fn=create_backend)
+    parallel_state.create_group = create_any_group
+    gloo._knock = meter.timing("gloo_us", gloo._knock)
+
+
 def pretend_splits() -> None:
     """Let perdure's patches see a default group that is bound to a GPU, whose subgroups torch would split off."""
 
@@ -65,8 +89,8 @@ def count_requests(meter: Meter) -> None:
     dist.all_gather_object = meter.counting("gathers", dist.all_gather_object)
 
 
-def arrive_first(meter: Meter, world_size: int) -> None:
-    """Make the other ranks' requests before each exchange of rank 0 through the store."""
+def arrive_first(meter: Meter, world_size: int, pieces: int) -> None:
+    """Make the other ranks' requests before each exchange of rank 0 through the store. pieces: of each other rank."""
 
     def precede(owner, name, simulate):
         real = getattr(owner, name)
@@ -80,7 +104,8 @@ def arrive_first(meter: Meter, world_size: int) -> None:
 
     precede(hooks, "await_ranks", _meet)
     precede(unrequested_tensors, "_left_by_all", _ask_for_keys)
-    precede(ReplicaFinder, "_exchange", _list_checksums)
+    ReplicaFinder._exchange = meter.timing("checksums_us", ReplicaFinder._exchange)
+    precede(ReplicaFinder, "_exchange", partial(_list_checksums, pieces))
     precede(Exchange, "distinct", _send_same_value)
 
 
@@ -115,14 +140,15 @@ def _ask_for_keys(ranks, asked, left, checkpoint):
 _LEFT_BY_ALL = unrequested_tensors._left_by_all
 
 
-def _list_checksums(ranks, finder, hashed):
+def _list_checksums(pieces, ranks, finder, hashed):
     """With a distributed optimizer, every rank has other bytes than all others. So all abstain once rank 0 does."""
     store = finder._store
     key = partial(finder._key, hashed.save)
     for rank in ranks:
         if hashed.checksums and not finder._shares_nothing:
-            checksums = [os.urandom(len(hashed.checksums[0])) for _ in range(PIECES)]
-            data = msgspec.msgpack.encode((checksums, [max(hashed.sizes)] * PIECES))
+            size = len(hashed.checksums[0])
+            checksums = np.frombuffer(os.urandom(pieces * size), f"V{size}").tolist()
+            data = msgspec.msgpack.encode((checksums, [max(hashed.sizes)] * pieces))
             name = digest_of(data).hex()
             store.set(key("list", name), data)
             store.append(key("members"), f"{rank}:{name} ")

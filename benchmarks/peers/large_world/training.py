@@ -123,7 +123,8 @@ def configuration():
 
 other_ranks.use_fake_backend()
 other_ranks.count_requests(meter)
-other_ranks.arrive_first(meter, world_size)
+other_ranks.arrive_first(meter, world_size, options["pieces"])
+other_ranks.measure_gloo(meter)
 if options["splits"]:
     other_ranks.pretend_splits()
 initialize_model_parallel = parallel_state.initialize_model_parallel
