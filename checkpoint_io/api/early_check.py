@@ -12,6 +12,7 @@ from torch.optim import Optimizer
 
 from ..state.dtensors import is_dtensor
 from ..state.flatten import Flat, flatten
+from ..state.garbage import collection_paused
 from ..state.kinds import is_ordinary
 from ..state.statefuls import map_statefuls
 from ..state.values import dump_each
@@ -57,7 +58,8 @@ class EarlyCheck:
         stepped = [name for name, optimizer in self._optimizers.items() if optimizer.state]
         for name in stepped:
             optimizer = self._optimizers.pop(name)
-            check_savable(flatten({name: optimizer.state_dict()}))
+            with collection_paused():
+                check_savable(flatten({name: optimizer.state_dict()}))
 
     def state_to_check(self, step: int) -> Mapping[str, Any]:
         """Return the state once, at the second step: a loop may also call `due` before its first update."""

@@ -9,6 +9,7 @@ The method is patched while a restore loads objects, so that an optimizer is fou
 
 from collections.abc import Generator, Iterator, Mapping
 from contextlib import contextmanager
+from copy import copy
 from typing import Any, NamedTuple
 
 import torch
@@ -58,7 +59,7 @@ def recorded_casts(saved_dtypes: Mapping[int, torch.dtype], direct: object = Non
                 casts.append(cast)
                 if loads_as_torch and not cast.is_intended and len(cast.path) == 1 and cast.saved.ndim:
                     state[index] = {**state[index], cast.path[0]: torch.empty(0)}
-            return {**loaded, "state": state}
+            return {**loaded, "state": state, "param_groups": list(map(_with_range, loaded["param_groups"]))}
 
         with self.register_load_state_dict_pre_hook(record):  # runs after the trainer's hooks
             original(self, state_dict)
@@ -78,6 +79,19 @@ def optimizer_dtypes_kept(model: nn.Module, saved: Mapping[str, Any]) -> Generat
         yield
     for cast in casts:
         cast.undo()
+
+
+def _with_range(group: Any) -> Any:
+    """torch searches a saved group's indices for each tensor, which takes quadratic time in a list. It keeps none."""
+    indices = group["params"]
+    if type(indices) is not list or set(map(type, indices)) != {int}:
+        return group
+    consecutive = range(indices[0], indices[0] + len(indices))
+    if indices != list(consecutive):
+        return group
+    group = copy(group)
+    group["params"] = consecutive
+    return group
 
 
 def _casts_of(optimizer: Optimizer, loaded: Any, saved_dtypes: Mapping[int, torch.dtype]) -> Iterator[tuple[Any, Cast]]:

@@ -82,6 +82,9 @@ class _Place(NamedTuple):
     def put(self, entry: object) -> None:
         self.container[self.key] = entry
 
+    def stored_in(self, container: Any, key: Any) -> "_Place":
+        return _Place(self.path, self.owner, self.inner, self.flexible, self.name, container, key)
+
     def child(self, key: str | int) -> "_Place":
         flexible = self.flexible
         if not self.inner and isinstance(self.owner, torch.nn.Module):
@@ -199,6 +202,9 @@ class Target:
 
     def _entry(self, given: Any, node: Node | None, place: _Place) -> bool:
         """Fill `place` for the caller's `given`. Returns whether `given` itself is filled, not replaced."""
+        if given is _ABSENT and place.owner is not None:  # such as all that a fresh optimizer lacks
+            self._replacement(given, node, place)
+            return False
         if isinstance(given, LateState) and node is not None:
             self._replacement(_ABSENT, node, place._replace(owner=given, inner=()))
             self._late.append((given, place))
@@ -297,7 +303,8 @@ class Target:
             return
         if place.name in self._pickled and contains_tensors(self._pickled[place.name]):
             self._problems.append(f"{place.name!r} is a tuple or generator in the state, and was not saved as one")
-        place = place._replace(flexible=True)
+        if not place.flexible:
+            place = place._replace(flexible=True)
         self._reshapes += 1
         if isinstance(node, TensorNode) and node.parts:
             self._new_subclass(node, place)
@@ -317,7 +324,7 @@ class Target:
         keys = {str(each): each for each in given}
         if len(keys) < len(given):
             flatten({place.name: given})  # raises for two keys with one name
-        if not given and place.path:
+        if not given and place.path and not place.flexible:
             place = place._replace(flexible=True)
         is_record = place.owner is None and len(place.path) == 1 and is_data(given)
         unknown = [name for name in keys if name not in saved.entries]
@@ -336,7 +343,7 @@ class Target:
                 keys, saved, name, inside, moved=moved, filled=bool(given), is_record=is_record
             ):
                 continue
-            inside = inside._replace(container=made, key=keys[name])
+            inside = inside.stored_in(made, keys[name])
             is_filled = self._entry(given.get(keys[name], _ABSENT), entry, inside)
             if not rebuilt and not is_filled:
                 self._steps.append(partial(_hand_over, self.loader, given, inside))
@@ -420,7 +427,7 @@ class Target:
         for number in range(len(made)):
             entry = given[number] if number < len(given) else _ABSENT
             inside = saved[number] if number < len(saved) else None
-            child = place.child(number)._replace(container=made, key=number)
+            child = place.child(number).stored_in(made, number)
             is_filled = self._entry(entry, inside, child)
             if not is_filled and not place.flexible and place.owner is None:
                 self._steps.append(partial(_hand_over, self.loader, given, child))
@@ -474,9 +481,9 @@ class Target:
         inner = place.inner
         if not isinstance(owner, torch.optim.Optimizer) or len(inner) < 3 or inner[0] != "state":
             return None
-        if id(owner) not in self._parameters:
-            self._parameters[id(owner)] = [each for group in owner.param_groups for each in group["params"]]
-        parameters = self._parameters[id(owner)]
+        parameters = self._parameters.setdefault(id(owner), [])
+        if not parameters:
+            parameters += (each for group in owner.param_groups for each in group["params"])
         index = str(inner[1])
         return parameters[int(index)] if index.isdecimal() and int(index) < len(parameters) else None
 

@@ -13,6 +13,7 @@ import mmap
 import os
 from collections.abc import Callable, Mapping, Sequence, Set
 from contextlib import suppress
+from operator import attrgetter, eq
 from typing import Any, cast
 
 import torch
@@ -31,6 +32,8 @@ _MADV_POPULATE_WRITE = 23
 _SLACK = 1.05
 _STRIDE = STRIDE
 """Bytes allocated or touched at a time. Cancellation and free memory are checked in between."""
+
+_form_of = attrgetter("shape", "dtype")
 
 _libc = ctypes.CDLL(None, use_errno=True)
 _libc.madvise.argtypes = (ctypes.c_void_p, ctypes.c_size_t, ctypes.c_int)
@@ -119,6 +122,8 @@ class StagingBuffer:
         self._map: mmap.mmap | None = None
         self._bytes: Tensor | None = None
         self._views: dict[str, Tensor] = {}
+        self._forms: list[tuple[torch.Size, torch.dtype]] = []
+        """The shape and the dtype of each view."""
         self.pinning = Pinning()
         self._streams: dict[torch.device, Any] = {}
 
@@ -131,7 +136,7 @@ class StagingBuffer:
     def lay_out(self, layout: Layout, stopped: Callable[[], bool] = lambda: False) -> None:
         """Prepare this staging buffer for `layout`, reusing its memory if that is large enough. Raises StagingError."""
         self.layout = None
-        self._views = {}
+        self._drop_views()
         if self.size != self.allocated:
             self._unmap()
             self._grow(self.size, stopped)
@@ -147,7 +152,12 @@ class StagingBuffer:
         for item in layout.staged:
             data = self._bytes[item.data_at : item.data_at + item.nbytes]
             self._views[item.fqn] = data.view(getattr(torch, item.dtype)).view(item.sizes)
+        self._forms = list(map(_form_of, self._views.values()))
         self.layout = layout
+
+    def _drop_views(self) -> None:
+        self._views = {}
+        self._forms = []
 
     def _grow(self, size: int, stopped: Callable[[], bool]) -> None:
         try:
@@ -198,7 +208,7 @@ class StagingBuffer:
 
     def _unmap(self) -> None:
         """Drop the staging buffer's views and mapping. A pinned mapping lasts until `pinning` drops its tensor."""
-        self._views = {}
+        self._drop_views()
         self._bytes = None
         if self._map is not None and self.pinning.memory is None:
             with suppress(BufferError):
@@ -239,8 +249,7 @@ class StagingBuffer:
     def fill(self, sources: Sequence[Tensor], left_out: Set[str] = frozenset()) -> None:
         """Copy a state's tensors, except those named in `left_out`, into this staging buffer, and wait."""
         # Without this check, the copy would silently broadcast or convert.
-        forms = [(view.shape, view.dtype) for view in self._views.values()]
-        if [(source.shape, source.dtype) for source in sources] != forms:
+        if len(sources) != len(self._forms) or not all(map(eq, map(_form_of, sources), self._forms)):
             raise StagingError("the tensors to copy do not match the layout of the staging buffer")
         on_cpu = dict[str, Tensor]()
         on_devices = dict[str, Tensor]()

@@ -84,16 +84,15 @@ def sample_of(tensor: Tensor) -> bytes:
     found = b""
     for part in plain_parts(tensor):
         step = part.numel() // _SAMPLE_ELEMENTS | 1
-        part = part.detach()
-        if step == 1 or part.is_contiguous():
-            part = part.reshape(-1)[::step]
-        else:
+        if step > 1 and part.is_contiguous():
+            part = part.detach().reshape(-1)[::step]
+        elif step > 1:
             places = torch.arange(0, part.numel(), step, device=part.device)
             index = list[Tensor]()
             for size in reversed(part.shape):
                 index.insert(0, places % size)
                 places = places // size
-            part = part[tuple(index)]
+            part = part.detach()[tuple(index)]
         found += bytes_of(part).cpu().numpy().tobytes()
     return found
 

@@ -107,15 +107,24 @@ def _add_parts(flat: Flat, fqn: str, path: Path, parts: Parts) -> None:
     _add(flat, part_name(fqn, RECIPE), (RECIPE, fqn), OneValue(parts.recipe))
 
 
-def _add(flat: Flat, fqn: str, path: Path, value: object) -> None:
-    if isinstance(value, Parts):
+def _add_tensor(flat: Flat, fqn: str, path: Path, tensor: Tensor) -> None:
+    _add_name(flat, fqn, path)
+    _refuse_tensor(fqn, tensor)
+    flat.tensors[fqn] = tensor
+
+
+def _add(flat: Flat, fqn: str, path: Path, value: Any) -> None:
+    # Almost all entries are of the first two kinds.
+    if type(value) in _AS_THEY_ARE and not value.is_sparse:
+        _add_tensor(flat, fqn, path, value)
+    elif type(value) is dict:
+        _add_mapping(flat, f"{fqn}.", path, cast("Mapping[Any, object]", value))
+    elif isinstance(value, Parts):
         _add_parts(flat, fqn, path, value)
     elif isinstance(value, Tensor) and is_wrapper(value):
         _add_parts(flat, fqn, path, split(value))
     elif isinstance(value, Tensor) and not is_sparse(value):
-        _add_name(flat, fqn, path)
-        _refuse_tensor(fqn, value)
-        flat.tensors[fqn] = value
+        _add_tensor(flat, fqn, path, value)
     elif isinstance(value, Mapping):
         _add_mapping(flat, f"{fqn}.", path, cast("Mapping[Any, object]", value))
     elif flat.packs_records and _is_long_list_of_records(path, value):
@@ -269,7 +278,8 @@ def _refuse_hidden(fqn: str, value: object) -> None:
 def _signature(flat: Flat) -> Hashable:
     """Return the signature of a state's structure. Record local shards and ties, and refuse tensors without memory."""
     meshes: dict[int, Hashable] = {}
-    by_address: dict[int, list[tuple[str, Tensor]]] = {}
+    first_names: dict[int, str] = {}
+    views: dict[int, list[str]] = {}  # only for the addresses that several tensors have
     paths = flat.paths
     entries: list[Hashable] = []
     for fqn, tensor in flat.tensors.items():
@@ -289,15 +299,22 @@ def _signature(flat: Flat) -> Hashable:
                 f"{fqn!r} has no memory: its storage was freed, as FSDP does with the parameters that it has gathered;"
                 " take the state from state_dict(), between two steps"
             )
-        others = by_address.setdefault(address, [])
-        if others and (first := next((name for name, other in others if is_same_view(local, other)), None)):
-            flat.ties[fqn] = first
-        elif address:
-            others.append((fqn, local))
+        first = first_names.setdefault(address, fqn)
+        if address and first != fqn:
+            _note_tie(flat, fqn, local, views.setdefault(address, [first]))
     wholes = ((path, parts.whole) for path, (_, parts) in flat.wrappers.items())
     entries += [(path, whole.dtype, whole.shape) for path, whole in wholes if whole is not None]
     values = tuple(paths[fqn] for fqn in flat.values)
     return tuple(entries), values, tuple(flat.containers.items()), tuple(flat.ties.items())
+
+
+def _note_tie(flat: Flat, fqn: str, local: Tensor, views: list[str]) -> None:
+    """Tie a tensor to one of the earlier `views` of its address, or else add it to them."""
+    for name in views:
+        if name and is_same_view(local, flat.local.get(name, flat.tensors[name])):
+            flat.ties[fqn] = name
+            return
+    views.append(fqn)
 
 
 def _settled(fqn: str, local: Tensor) -> Tensor:

@@ -229,7 +229,9 @@ def entries_of(value: Any) -> Mapping[Any, Any]:
 
 def nested_entries(value: Any) -> Mapping[Any, Any]:
     """Like `entries_of`, but empty for a sequence of scalars, in which there is nothing to find."""
-    is_flat = isinstance(value, tuple | list | deque) and all_scalars(cast("list[Any]", value))
+    if type(value) is dict:
+        return cast("Mapping[Any, Any]", value)
+    is_flat = isinstance(value, (tuple, list, deque)) and all_scalars(cast("list[Any]", value))
     return {} if is_flat else entries_of(value)
 
 

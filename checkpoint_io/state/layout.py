@@ -13,6 +13,7 @@ A layout is built for the first save of a state and again when the state's signa
 
 from collections.abc import Hashable, Iterator, Set
 from dataclasses import dataclass, replace
+from functools import cached_property
 
 import msgspec
 import torch
@@ -29,7 +30,7 @@ from .ownership import Chunk, writers_of
 PAGE = 4096
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Layout:
     """Where the tensors of a state lie in the staging buffer.
 
@@ -87,10 +88,10 @@ class Layout:
             is_divided=True,
         )
 
-    @property
-    def staged(self) -> list[Item]:
+    @cached_property
+    def staged(self) -> tuple[Item, ...]:
         """The items that have data to copy into the staging buffer: one of each set of tied tensors."""
-        return list({item.at: item for item in self.items if item.nbytes}.values())
+        return tuple({item.at: item for item in self.items if item.nbytes}.values())
 
     def constant_parts(self) -> Iterator[tuple[int, bytes]]:
         """Yield the offset and the bytes of all that is no tensor data: each item's frame, and the zeros after it."""

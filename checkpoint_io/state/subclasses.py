@@ -156,9 +156,10 @@ def is_autograd_leaf(tensor: Tensor) -> bool:
 
 def address_of(tensor: Tensor) -> int:
     """Return where this rank's data of a tensor starts, or 0 if it has no memory of its own."""
-    if is_lazy(tensor) or tensor.is_nested or tensor.layout is not torch.strided:
+    is_plain = type(tensor) in PLAIN_TENSOR_TYPES
+    if (not is_plain and is_lazy(tensor)) or tensor.is_nested or tensor.layout is not torch.strided:
         return 0
-    parts = plain_parts(tensor)
+    parts = (tensor,) if is_plain else plain_parts(tensor)
     try:
         return parts[0].data_ptr() if parts else 0
     except RuntimeError:  # it has escaped from `vmap`, or a CUDA graph has taken its memory back

@@ -161,7 +161,8 @@ class Graph:
         """Return what stands for `value` in `Node.built`, and add its node if it is new."""
         if is_leaf(value):
             return value
-        known = self._by_id.get(id(value))
+        address = id(value)  # only once, because each call runs the process's audit hooks
+        known = self._by_id.get(address)
         if known is not None:
             return known
         if self._is_shallow and not is_a(value, dict | list | tuple | deque) and not is_attribute_object(value):
@@ -175,7 +176,7 @@ class Graph:
             node.parent = parent.path
             node.keys = (*parent.keys, key)
         self.nodes[path] = node
-        self._by_id[id(value)] = node
+        self._by_id[address] = node
         if self._is_foreign is None or not self._is_foreign(value):
             self._schedule(node, parent, key)
         return node
@@ -220,14 +221,14 @@ class Graph:
             if value is None or (module.only is not None and name not in module.only and form is Form.HOOKS):
                 continue
             path = f"{module.path}.{name}"
-            if len(value) or id(value) in self._by_id or path in self.nodes:
+            if len(value) or (address := id(value)) in self._by_id or path in self.nodes:
                 self._reach(value, path, module, name, module.place)
                 continue
             text = _EMPTY_DESCRIPTIONS.get(value.__class__) or description(value)
             node = Node(value, form, path, module.path, (*module.keys, name), module.place, text, {})
             node.is_structure = form is not Form.HOOKS
             self.nodes[path] = node
-            self._by_id[id(value)] = node
+            self._by_id[address] = node
 
     def _enter(self, node: Node) -> None:
         if len(node.keys) > _DEPTH and not node.is_structure:
@@ -248,8 +249,11 @@ class Graph:
             self.local_classes[kind.__qualname__] = kind
         pickled = _pickled_attributes(node)
         for position, (key, value) in enumerate(entries.items()):
-            if type(value) in SCALARS or id(value) in self._by_id:
-                node.built[key] = self._by_id.get(id(value), value)
+            if type(value) in SCALARS:
+                node.built[key] = value
+                continue
+            if (known := self._by_id.get(id(value))) is not None:
+                node.built[key] = known
                 continue
             place = self._place_inside(node, key)
             if key in pickled and pickled[key] is value:

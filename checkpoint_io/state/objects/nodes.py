@@ -7,7 +7,7 @@ import fractions
 import os
 import uuid
 from collections import OrderedDict, deque
-from collections.abc import Collection
+from collections.abc import Collection, Iterable
 from dataclasses import dataclass
 from pathlib import PurePath
 from types import FunctionType, MethodType
@@ -40,6 +40,7 @@ WIDTH = 256
 _TENSOR_WIDTH = 20_000
 _TUPLE_DEPTH = 16
 _SHOWN = 80
+_VOWELS = tuple("AEIOaeio")
 
 _CONTAINERS = frozenset({dict, OrderedDict, list, set, Tensor, nn.Parameter})
 _IMMUTABLE = (
@@ -71,6 +72,7 @@ class Form(enum.Enum):
 
 
 SIZED_FORMS = (Form.DICT, Form.SEQUENCE, Form.SET)  # mutable containers whose entries are compared one by one
+CONTAINER_FORMS = (Form.HOOKS, *SIZED_FORMS)
 
 
 class Part(enum.Enum):
@@ -164,6 +166,15 @@ Slot = tuple[Node, Any]
 """An attribute or entry: the node of its owner, and its name or key."""
 
 
+def without_empty(nodes: Iterable[Node], kept: Collection[Node] = ()) -> list[Node]:
+    """Leave out the containers that were built empty and still are, except `kept`. They are most of a model's nodes."""
+    return [
+        node
+        for node in nodes
+        if node.built or node.form not in CONTAINER_FORMS or node.value is MISSING or len(node.value) or node in kept
+    ]
+
+
 def class_of(value: object) -> Any:
     return type(value)
 
@@ -248,7 +259,7 @@ def _description_by_name(value: Any) -> str:
 
 
 def _with_article(noun: str) -> str:
-    if noun.startswith(tuple("AEIOaeio")):
+    if noun.startswith(_VOWELS):
         return f"an {noun}"
     return f"a {noun}"
 
@@ -259,6 +270,8 @@ def own_dict(value: object) -> dict[str, Any]:
 
 def items_of(mapping: Any) -> dict[Any, Any]:
     """Return a copy of a dict's entries without running methods of a subclass."""
+    if type(mapping) is dict:
+        return mapping.copy()
     base: Any = dict
     if is_a(mapping, OrderedDict):
         base = OrderedDict
@@ -267,6 +280,8 @@ def items_of(mapping: Any) -> dict[Any, Any]:
 
 def builtin_of(container: object) -> Any:
     """Return the built-in class of a container. Its methods are safe, whereas those of a subclass may load samples."""
+    if type(container) is dict:
+        return dict
     return next(kind for kind in (list, tuple, dict, set, frozenset, deque) if is_a(container, kind))
 
 

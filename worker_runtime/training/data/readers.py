@@ -254,13 +254,13 @@ class Readers(_SavedRecord):
 
 def _holders(entries: Mapping[str, Any], graph: Graph) -> Iterator[tuple[Path, Node]]:
     """Yield the objects and containers that may hold a position, each with its path in `entries`."""
-    names = {id(entry): name for name, entry in entries.items()}
+    names = {graph.node_of(entry): name for name, entry in entries.items()}
     loaders = [node.value for node in graph.nodes.values() if is_a(node.value, _LOADERS)]
     parts = set(map(id, parts_of(*loaders)))
     paths: dict[str, Path] = {}
     for node in graph.nodes.values():
-        if id(node.value) in names:
-            path = (names[id(node.value)],)
+        if node in names:
+            path = (names[node],)
         elif node.parent in paths:
             path = (*paths[node.parent], node.keys[-1])
         else:

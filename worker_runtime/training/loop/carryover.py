@@ -78,7 +78,7 @@ class Carryover:
             # FSDP1 manages the gradients of its parameters itself.
             if gradient is None or hasattr(parameter, "_fsdp_flattened"):
                 continue
-            if id(parameter) in kept and gradient.layout is torch.strided:
+            if kept and id(parameter) in kept and gradient.layout is torch.strided:
                 pending[name] = gradient.detach()
                 kept_names.append(name)
             elif id(parameter) not in self._applied:
@@ -117,4 +117,5 @@ def _lines(*texts: str) -> str:
 
 def _ids_of(optimizers: Iterable[Optimizer]) -> set[int]:
     """Return the `id` of each parameter of these optimizers."""
-    return {id(parameter) for optimizer in optimizers for parameter in optimized_by(optimizer)}
+    distinct = {id(optimizer): optimizer for optimizer in optimizers}
+    return {id(parameter) for optimizer in distinct.values() for parameter in optimized_by(optimizer)}

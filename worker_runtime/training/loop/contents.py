@@ -21,6 +21,7 @@ from ..state.variables import needs_assignment
 
 DEPTH = 6
 _LISTED_WEIGHTS = 256
+_WEIGHT_HOLDERS = frozenset({Tensor, nn.Parameter, list, tuple})
 _IMMUTABLE = (Number, str, bytes, frozenset)
 _NOT_SEARCHED = (Tensor, ResumableLoader, DataLoader, Dataset, type, ModuleType, FunctionType, MethodType)
 
@@ -141,6 +142,8 @@ def _unregistered_weights(model: Any) -> Iterator[tuple[str, Tensor]]:
     """Yield the trained tensors that a model keeps in plain attributes or lists. `Changes` saves them."""
     for prefix, layer in model.named_modules():
         attributes: dict[str, Any] = layer.__dict__
+        if _WEIGHT_HOLDERS.isdisjoint(map(type, attributes.values())):
+            continue
         for name, attribute in attributes.items():
             items: list[Any] = [attribute]
             if attribute.__class__ in (list, tuple):

@@ -41,11 +41,12 @@ class LookAhead:
 
     def watch(self, graph: Graph) -> None:
         """Select among the objects of the loop's state. The loader itself restores its streams and samplers."""
+        parts = (Part.DATA, Part.OTHER)
         self._nodes = [
             node
             for node in graph.nodes.values()
-            if node.form in (Form.ATTRIBUTES, Form.DICT, Form.SEQUENCE, Form.GENERATOR)
-            and node.place.part in (Part.DATA, Part.OTHER)
+            if node.place.part in parts
+            and node.form in (Form.ATTRIBUTES, Form.DICT, Form.SEQUENCE, Form.GENERATOR)
             and node.place.keeper is not Keeper.ITERATION
             and node.only is None
             and not any(map(_may_be_cache, graph.ancestors(node)))

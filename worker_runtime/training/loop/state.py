@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from ....checkpoint_io.format.names import LOOP_ENTRY
+from ....checkpoint_io.state.garbage import collection_paused
 from ....protocol.formats import require_format
 from ...rank.round import Round
 from ..boundary.updates import LongWork, StateParts
@@ -151,6 +152,7 @@ class LoopState:
         look_ahead.watch(self.changes.graph)
         self._record.look_ahead = look_ahead
 
+    @collection_paused()
     def restore(self, round: Round) -> int:
         """Return the step to resume after. Raises TypeError for an entry that the restore could only replace."""
         record = self._record

@@ -21,6 +21,7 @@ import torch
 from torch.utils.data import dataloader
 
 from ....checkpoint_io.format.names import LOOP_ENTRY, named
+from ....checkpoint_io.state.garbage import collection_paused
 from ....protocol.optional.switches import STATE_SEARCH
 from ....protocol.patching.patches import Patches
 from ....protocol.reports.position import DataPhase
@@ -320,6 +321,7 @@ class TrainingLoop:
                 f"{self._name} in the function that has the for statement"
             )
 
+    @collection_paused()
     def _build_state(self, statements: list[ForStatement]) -> None:
         self._variables.read()
         if self._training.saves:

@@ -352,9 +352,11 @@ class Changes(LateState):
         for node in self.graph.nodes.values():
             if not node.built or node.place.keeper is not Keeper.STATE_DICT or node.form is Form.SET:
                 continue
-            if not str(class_of(node.value).__module__).startswith("torch.nn."):
-                leaves = ((key, built) for key, built in node.built.items() if type(built) is not Node and is_leaf(key))
-                yield from ((node.name_of(key), node, key, built) for key, built in leaves if key != "training")
+            if str(class_of(node.value).__module__).startswith("torch.nn."):
+                continue
+            for key, built in node.built.items():
+                if type(built) is not Node and is_leaf(key) and key != "training":
+                    yield node.name_of(key), node, key, built
 
     @STATE_SEARCH.tolerant()
     def _log_differences(self, restoration: Restoration, first: Mapping[str, int]) -> None:

@@ -104,12 +104,10 @@ class Coverage:
         pending: list[Any] = [self._saved]
         while pending:
             value = pending.pop()
-            if type(value) in SCALARS or id(value) in ids:
-                continue
-            ids.add(id(value))
-            if is_a(value, Tensor):
+            if type(value) in PLAIN_TENSOR_TYPES or is_a(value, Tensor):
                 tensors[address_of(value)] = value
-            else:
+            elif type(value) not in SCALARS and (identity := id(value)) not in ids:
+                ids.add(identity)
                 pending += nested_entries(value).values()
         tensors.pop(0, None)
         return ids, tensors

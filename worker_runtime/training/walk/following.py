@@ -40,7 +40,8 @@ class Following:
         self._paths.update(node.path for node in differences if node.place.part is not Part.MODEL)
         self._paths.update(node.path for node, contents in tracker.contents.items() if contents.has_changed)
         paths = self._paths | tracker.outermost
-        self.nodes = {node: None for path, node in tracker.graph.nodes.items() if path in paths}
+        nodes = tracker.graph.nodes
+        self.nodes = {nodes[path]: None for path in filter(paths.__contains__, nodes)}
         self.modes = {node: _mode_of(node) for node in self.nodes if is_a(node.value, nn.Module)}
         self._slots.update(_slots_in(differences))
         self._revision = tracker.revision

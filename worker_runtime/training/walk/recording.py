@@ -166,7 +166,7 @@ class Recorder:
     def uncovered(self, nodes: Iterable[Node]) -> list[Contents]:
         """Return the watched contents of those nodes that are not left to a state dict."""
         watched = self.tracker.contents
-        return [watched[node] for node in nodes if node in watched and node not in self.covered]
+        return [watched[node] for node in _among(nodes, watched) if node not in self.covered]
 
     def note_first_step(self, differences: dict[Node, Difference] | None = None) -> None:
         """Set `positions` if anything has been read yet."""
@@ -211,9 +211,11 @@ class Recorder:
 
     def find_sharing(self) -> dict[Node, Node]:
         """Pair each watched parameter with an earlier one that has the same memory, which no state dict restores."""
-        plain = [node for node in self.tracker.tensors if type(node.value) is nn.Parameter and not _is_managed(node)]
-        owners = {address_of(node.value): node for node in reversed(plain)}
-        copies = (node for node in plain if node in self.tracker.contents)
+        tensors = self.tracker.tensors
+        copies = list(filter(_is_plain_parameter, _among(tensors, self.tracker.contents)))
+        if not copies:
+            return {}
+        owners = {address_of(node.value): node for node in filter(_is_plain_parameter, reversed(tensors))}
         pairs = ((node, owners[address_of(node.value)]) for node in copies)
         return {node: owner for node, owner in pairs if owner is not node and _is_shared(node, owner)}
 
@@ -267,6 +269,15 @@ class Recorder:
             is_stale = node.value is not MISSING and are_same(sample, sample_items(node.value))
             if is_stale and _as_bytes(data) != pickled_data(node.value, is_quick=False):
                 yield node
+
+
+def _among(nodes: Iterable[Node], known: Collection[Node]) -> Iterator[Node]:
+    """Select without a Python statement for each node, because a large model has a million."""
+    return filter(known.__contains__, nodes)
+
+
+def _is_plain_parameter(node: Node) -> bool:
+    return type(node.value) is nn.Parameter and not _is_managed(node)
 
 
 def _due_in_step(watched: list[Contents]) -> list[Contents]:
@@ -361,10 +372,11 @@ class _Recording:
             self._record_difference(node, difference)
         self._record_flags()
         self._recorder.known_slots = self._slots
-        for node in self._nodes:
-            if node in tracker.tensors and (node.value._backward_hooks or node in tracker.tensor_hooks):
+        for node in _among(self._nodes, tracker.tensors):
+            if node.value._backward_hooks or node in tracker.tensor_hooks:
                 self._record_tensor_hooks(node)
-            elif node in tracker.classes and type(node.value) is not tracker.classes[node]:
+        for node in _among(self._nodes, tracker.classes):
+            if type(node.value) is not tracker.classes[node]:
                 self._record_class(node)
         return [item.path for item in (*self._changes, *self._unsaved_changes)]
 

@@ -33,6 +33,7 @@ from ....checkpoint_io.state.objects.nodes import (
     is_a,
     is_leaf,
     is_same,
+    without_empty,
 )
 from ....checkpoint_io.state.objects.slots import put, refill, slots_of
 from ....checkpoint_io.state.secret_texts import with_own_secrets
@@ -47,6 +48,8 @@ from .tracker import Tracker, describe_hooks, hooks_of
 from .worker_copies import worker_copy_of
 
 _REPAIRED = (Form.ATTRIBUTES, Form.DICT, Form.SEQUENCE)
+_NOTED = (*_REPAIRED, Form.SET)
+_NO_ENTRIES: Mapping[Any, Any] = {}
 
 
 def can_restore(tracker: Tracker, record: Record) -> bool:
@@ -74,7 +77,7 @@ class Restoration:
         self._graph = tracker.graph
         self._record = record
         self._decoder = Decoder(self._graph, record.objects, _Free(tracker, record).includes)
-        self._before: dict[Node, dict[Any, Any]] = {}
+        self._before: dict[Node, Mapping[Any, Any]] = {}
         """The attributes and entries before the state dicts are loaded."""
         self._repeated = set[int]()
         """The `id` of each change that the script has made itself."""
@@ -89,8 +92,9 @@ class Restoration:
         self._note_entries()
 
     def _note_entries(self) -> None:
-        nodes = (node for node in self._graph.nodes.values() if node.form in (*_REPAIRED, Form.SET))
-        self._before = {node: self._graph.entries(node) for node in nodes}
+        nodes = [node for node in self._graph.nodes.values() if node.form in _NOTED]
+        self._before = dict.fromkeys(nodes, _NO_ENTRIES)
+        self._before.update((node, self._graph.entries(node)) for node in without_empty(nodes))
 
     def finish(self, tensors: Mapping[str, Tensor], *, is_same_world: bool) -> None:
         """tensors: those that were saved beside the record."""
@@ -261,8 +265,7 @@ class Restoration:
 
     def _repair_copies(self) -> None:
         for node, before in self._before.items():
-            is_repairable = node.place.keeper is Keeper.STATE_DICT and node.form in _REPAIRED and not node.is_registry
-            if not before or not is_repairable or node.only is not None:
+            if not before or not _is_repairable(node):
                 continue
             for key, loaded in self._graph.entries(node).items():
                 if loaded is not before.get(key, loaded):
@@ -326,6 +329,12 @@ class Restoration:
             if node.form is Form.ATTRIBUTES:  # a pickle may leave attributes out
                 merged = {**slots_of(original), **merged}
             refill(original, merged)
+
+
+def _is_repairable(node: Node) -> bool:
+    if node.is_registry or node.only is not None:
+        return False
+    return node.place.keeper is Keeper.STATE_DICT and node.form in _REPAIRED
 
 
 def _reshape(tensor: Tensor, shape: tuple[int, ...], dtype: torch.dtype) -> None:

@@ -4,7 +4,7 @@ A *full scan* compares every node, which takes too long for each step of a large
 """
 
 import sys
-from collections import Counter, OrderedDict
+from collections import OrderedDict, defaultdict
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from itertools import accumulate
@@ -18,6 +18,7 @@ from ....checkpoint_io.state.clocks import is_clock_seed
 from ....checkpoint_io.state.garbage import collection_paused
 from ....checkpoint_io.state.objects.graph import Graph
 from ....checkpoint_io.state.objects.nodes import (
+    CONTAINER_FORMS,
     MISSING,
     SIZED_FORMS,
     WIDTH,
@@ -34,6 +35,7 @@ from ....checkpoint_io.state.objects.nodes import (
     is_bulk,
     is_leaf,
     is_same,
+    without_empty,
 )
 from ....checkpoint_io.state.objects.process import Locality
 from .contents import Contents, look_at_all, watch_all
@@ -41,8 +43,8 @@ from .failures import SearchGuard
 
 OPTIONAL_INTERNALS = ("_backward_hooks",)
 
-_CONTAINERS = (Form.HOOKS, *SIZED_FORMS)
-_SCANNED = (Form.ATTRIBUTES, *_CONTAINERS)
+_SCANNED = (Form.ATTRIBUTES, *CONTAINER_FORMS)
+_PLAIN_DICTS = (dict, OrderedDict)
 _OUTERMOST_SLOTS = 1000
 """The outermost nodes of each `Part` of a walk have at most this many slots, which a model of 50 modules reaches."""
 _LARGE_MODEL_SLOTS = 250
@@ -149,21 +151,23 @@ class Tracker:
             self._note_all_built(graph.add(new, keeper, part))
 
     def _note_all_built(self, nodes: list[Node]) -> None:
-        self.dropped.difference_update(node.path for node in nodes)
-        for node in nodes:
+        if self.dropped:
+            self.dropped.difference_update(node.path for node in nodes)
+        others = without_empty(nodes)
+        for node in others:
             self._note_built(node)
-        self.watch_contents(filter(self._is_watched, nodes))
+        self.watch_contents(node for node in others if node.form not in _SCANNED and self._is_watched(node))
         self._note_outermost([node for node in nodes if len(node.built) <= WIDTH])
 
     def _note_outermost(self, nodes: list[Node]) -> None:
         """Take only whole levels, because a few of a model's many layers are not representative."""
         for part in Part:
             inside = [node for node in nodes if node.place.part is part]
-            slots = Counter[int]()
+            slots = defaultdict[int, int](int)
             for node in inside:
                 slots[len(node.keys)] += 1 + len(node.built) + _CONTENTS_SLOTS * (node in self.contents)
             limit = _OUTERMOST_SLOTS
-            if part is Part.MODEL and slots.total() > limit:
+            if part is Part.MODEL and sum(slots.values()) > limit:
                 limit = _LARGE_MODEL_SLOTS
             totals = accumulate(slots[depth] for depth in range(max(slots, default=0) + 1))
             levels = sum(total <= limit for total in totals)
@@ -263,7 +267,7 @@ class Tracker:
 
     def _differences(self, nodes: Iterable[Node]) -> dict[Node, Difference]:
         found: dict[Node, Difference] = {}
-        for node in nodes:
+        for node in without_empty(nodes, self.pinned):
             if node.value is MISSING or node.form not in _SCANNED:
                 continue
             if node not in self.pinned and self._is_untouched(node):
@@ -277,10 +281,10 @@ class Tracker:
         return found
 
     def _is_untouched(self, node: Node) -> bool:
-        """A shortcut of `difference`. Most nodes are the empty containers that every module has."""
+        """A shortcut of `difference`."""
         earlier = self._unchanged.get(node)
         if earlier is None:
-            return not node.built and node.form in _CONTAINERS and not len(node.value)
+            return False
         items = _raw_items(node)
         return len(items) == len(earlier) and all(map(is_, items, earlier))
 
@@ -338,7 +342,7 @@ def _nodes_among(built: Iterable[Any]) -> Iterator[Node]:
 def _is_plain(node: Node) -> bool:
     """Return whether `_raw_items` has all slots of a node, and no resource of the process that it would keep alive."""
     if node.form is not Form.ATTRIBUTES:
-        return type(node.value) in (dict, OrderedDict, list)
+        return type(node.value) in (*_PLAIN_DICTS, list)
     return (
         node.only is None and not has_slots(class_of(node.value)) and (not node.ignored or is_a(node.value, nn.Module))
     )
@@ -346,9 +350,9 @@ def _is_plain(node: Node) -> bool:
 
 def _raw_items(node: Node) -> list[Any]:
     slots = node.value
-    if node.form is Form.SEQUENCE:
-        return list(slots)
-    if node.form is Form.ATTRIBUTES:
+    if type(slots) is list:
+        return slots.copy()
+    if type(slots) not in _PLAIN_DICTS:
         slots = slots.__dict__
     return [*slots, *slots.values()]
 
