@@ -28,6 +28,7 @@ from .unrequested_tensors import is_alone
 if TYPE_CHECKING:
     from torch.distributed.tensor import DTensor
 
+_CPU = torch.device("cpu")
 _FACTORIES = ("bool", "dict", "float", "int", "list", "set", "str", "tuple")
 
 
@@ -110,10 +111,11 @@ class TensorFactory:
         return {address_of(tensor) for each in owners for tensor in _tensors_of(each)} - {0}
 
     def _device(self, kind: str, like: Tensor | None) -> torch.device:
-        if kind != "cpu":
-            for tensor in chain([like], self._found):
-                if isinstance(tensor, Tensor) and tensor.device.type == kind:
-                    return tensor.device
+        if kind == "cpu":
+            return _CPU
+        for tensor in chain([like], self._found):
+            if isinstance(tensor, Tensor) and tensor.device.type == kind:
+                return tensor.device
         return torch.device("cuda" if kind == "cuda" and torch.cuda.is_available() else "cpu")
 
     def _dtensor(self, node: TensorNode, saved: Sharding) -> Tensor:
@@ -186,6 +188,8 @@ def with_saved_flags(tensor: Tensor, node: TensorNode) -> Tensor:
     """Make a new tensor a parameter, and make it require gradients, if the saved one did."""
     if node.is_parameter:
         return torch.nn.Parameter(tensor, requires_grad=node.requires_grad)
+    if tensor.requires_grad == node.requires_grad:
+        return tensor
     return tensor.requires_grad_(node.requires_grad)
 
 

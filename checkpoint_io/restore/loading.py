@@ -50,7 +50,7 @@ from ..state.kinds import (
     only_copies,
 )
 from ..state.statefuls import without_side_effects
-from ..state.subclasses import address_of, is_wrapper
+from ..state.subclasses import PLAIN_TENSOR_TYPES, address_of, is_wrapper
 from .allocate import tensors_held_by
 from .locate import dtype_of
 from .optimizer_casts import Cast, recorded_casts
@@ -314,7 +314,7 @@ def _collections(name: str, loading: Loading) -> tuple[str, str]:
 
 
 def _is_dense(value: Any) -> bool:
-    if not isinstance(value, Tensor) or is_lazy(value):
+    if type(value) not in PLAIN_TENSOR_TYPES and (not isinstance(value, Tensor) or is_lazy(value)):
         return False
     return value.layout is torch.strided and not (value.is_meta or value.is_nested or value.is_quantized)
 

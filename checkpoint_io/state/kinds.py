@@ -161,7 +161,11 @@ def _is_neutral(hook: Any) -> bool:
 
 
 def _hooks_of(value: object, *registries: str) -> list[Any]:
-    return [hook for name in registries for hook in getattr(value, name, {}).values()]
+    hooks: list[Any] = []
+    for name in registries:
+        if registry := getattr(value, name, None):
+            hooks += registry.values()
+    return hooks
 
 
 def inherits(value: object, base: type, *methods: str) -> bool:

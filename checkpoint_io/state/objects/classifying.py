@@ -36,6 +36,7 @@ from .process import Locality
 _OF_MODULES = frozenset({"training", NOT_PERSISTENT, *REGISTRIES, *HOOKS})
 _TORCH_FIELDS = frozenset(vars(nn.Module())).difference(_OF_MODULES)
 """The attributes of every module that do not affect a step, such as its state dict hooks."""
+_CONTAINERS = (dict, list, deque, set, tuple)
 _WRAPPED = (nn.Module, Optimizer, LRScheduler, DataLoader, Dataset, Sampler)
 
 
@@ -48,11 +49,11 @@ def classify(node: Node, parent: Node | None, key: Any, locality: Locality) -> N
     watched = _watched_form(value)
     if watched is not None:
         node.form = watched
-    elif is_a(owner, nn.Module | Optimizer) and key in HOOKS and is_a(value, dict):
+    elif is_a(owner, (nn.Module, Optimizer)) and key in HOOKS and is_a(value, dict):
         node.form = Form.HOOKS
     elif is_a(owner, Optimizer) and key == "state" and is_a(value, dict):
         node.form = Form.OPTIMIZER_STATE
-    elif is_a(value, dict | list | deque | set | tuple) and not has_state_dict(value):
+    elif type(value) is dict or (is_a(value, _CONTAINERS) and not has_state_dict(value)):
         node.is_structure = is_structure_slot(parent, key)
         node.form = _container_form(node)
     elif type(value) in (partial, MethodType) and not locality.is_local(value):
@@ -68,6 +69,8 @@ def _watched_form(value: object) -> Form | None:
         return Form.TENSOR
     if is_a(value, np.ndarray):
         return Form.ARRAY
+    if type(value) is dict:  # every module has some
+        return None
     if is_generator(value):
         return Form.GENERATOR
     if is_iterator(value):
@@ -81,9 +84,7 @@ def _classify_object(node: Node, locality: Locality) -> None:
     node.ignored = traits.local_fields
     if is_a(value, nn.Module):
         node.ignored = _with_torch_fields(traits.local_fields)
-    if is_a(
-        value, LazyModuleMixin | ScriptModule
-    ):  # a lazy module's first call changes its class, also after a restore
+    if is_a(value, (LazyModuleMixin, ScriptModule)):  # a lazy module's first call changes its class, also in a resume
         node.only = ("training",)
     elif is_a(value, nn.Module) and traits.is_local:
         node.only = ("training", NOT_PERSISTENT, *REGISTRIES)
@@ -148,8 +149,7 @@ def _place_of(value: Any, outer: Place, *, is_local: bool, is_manager: bool) -> 
 
 
 def _keeper_of(value: Any, outer: Keeper, part: Part, *, is_local: bool) -> Keeper:
-    has_own_state = has_state_dict(value) or is_saved_by_loader(value)
-    if outer is Keeper.CHECKPOINT and not has_own_state and not is_local:
+    if outer is Keeper.CHECKPOINT and not (is_local or has_state_dict(value) or is_saved_by_loader(value)):
         if is_attribute_object(value) and value.__class__.__getstate__ is object.__getstate__:
             return Keeper.CHECKPOINT
         return Keeper.NOBODY

@@ -4,7 +4,7 @@ The walk is breadth first, and enters each object once. It calls no `state_dict`
 of the trainer. A long container is one node whose items are not entered, so the size of a dataset does not matter.
 """
 
-from collections import Counter, OrderedDict, deque
+from collections import OrderedDict, deque
 from collections.abc import Callable, Iterator, Mapping
 from functools import partial
 from itertools import islice
@@ -47,11 +47,12 @@ _SHORT = 16
 _NODES = 1_000_000
 _DEPTH = 10_000
 """Deeper objects are not entered. Each node has its whole path, so a chain of this length needs about 600 MB."""
-_OWN_CONTAINERS = {
-    **dict.fromkeys(REGISTRIES, Form.DICT),
-    **dict.fromkeys(HOOKS, Form.HOOKS),
-    NOT_PERSISTENT: Form.SET,
-}
+_OWN_CONTAINERS = (
+    *((name, Form.DICT, True) for name in REGISTRIES),
+    *((name, Form.HOOKS, False) for name in HOOKS),
+    (NOT_PERSISTENT, Form.SET, True),
+)
+"""The name, the form and `is_structure` of the containers that a module may have."""
 _EMPTY_DESCRIPTIONS: dict[type, str] = {kind: description(kind()) for kind in (dict, OrderedDict, set)}
 
 
@@ -81,7 +82,7 @@ class Graph:
         self._by_id: dict[int, Node] = {}
         self._is_shallow = is_shallow
         self._is_foreign = is_foreign
-        self._counts = Counter[object]()
+        self._counts = dict[object, int]()
         self._data_items = 0
         self._whole = deque[Node]()
         """Nodes to enter first, so that an object that is also an entry gets the path and the keeper of that."""
@@ -216,9 +217,9 @@ class Graph:
     def _reach_own_containers(self, module: Node) -> None:
         """A shortcut of `_reach` for the empty containers of a module, which are most of a model's nodes."""
         attributes = own_dict(module.value)
-        for name, form in _OWN_CONTAINERS.items():
+        for name, form, is_structure in _OWN_CONTAINERS:
             value = attributes.get(name)
-            if value is None or (module.only is not None and name not in module.only and form is Form.HOOKS):
+            if value is None or (module.only is not None and name not in module.only and not is_structure):
                 continue
             path = f"{module.path}.{name}"
             if len(value) or (address := id(value)) in self._by_id or path in self.nodes:
@@ -226,7 +227,7 @@ class Graph:
                 continue
             text = _EMPTY_DESCRIPTIONS.get(value.__class__) or description(value)
             node = Node(value, form, path, module.path, (*module.keys, name), module.place, text, {})
-            node.is_structure = form is not Form.HOOKS
+            node.is_structure = is_structure
             self.nodes[path] = node
             self._by_id[address] = node
 
@@ -270,8 +271,8 @@ class Graph:
         if node.place.part is Part.DATA and self._has_too_many_items(node):
             node.form = Form.BULK
             return True
-        if self._counts[group] < limit:
-            self._counts[group] += 1
+        if (count := self._counts.get(group, 0)) < limit:
+            self._counts[group] = count + 1
             return False
         if node.form in (Form.ATTRIBUTES, *SIZED_FORMS) and not has_state_dict(node.value):
             node.form = Form.OPAQUE
@@ -303,7 +304,9 @@ class Graph:
             is_saved = key == "state"
         else:
             is_saved = node.only is not None
-        return Place(place.part, place.keeper, is_saved, place.is_managed)
+        if is_saved:
+            return place
+        return Place(place.part, place.keeper, has_saved_weights=False, is_managed=place.is_managed)
 
 
 def _attributes(node: Node) -> dict[str, Any]:

@@ -9,6 +9,7 @@ import uuid
 from collections import OrderedDict, deque
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass
+from functools import lru_cache
 from pathlib import PurePath
 from types import FunctionType, MethodType
 from typing import Any, NamedTuple
@@ -40,7 +41,6 @@ WIDTH = 256
 _TENSOR_WIDTH = 20_000
 _TUPLE_DEPTH = 16
 _SHOWN = 80
-_VOWELS = tuple("AEIOaeio")
 
 _CONTAINERS = frozenset({dict, OrderedDict, list, set, Tensor, nn.Parameter})
 _IMMUTABLE = (
@@ -253,13 +253,14 @@ def _description_by_name(value: Any) -> str:
     if type(value) is FunctionType and value.__name__ == "<lambda>":
         constants = [constant for constant in value.__code__.co_consts if is_leaf(constant)]
         return f"a lambda ({xxh3_64_hexdigest(repr((value.__code__.co_names, constants)).encode())[:4]})"
-    if is_a(value, FunctionType | type):
+    if is_a(value, (FunctionType, type)):
         return value.__name__
     return _with_article(class_of(value).__name__)
 
 
+@lru_cache(maxsize=1024)
 def _with_article(noun: str) -> str:
-    if noun.startswith(_VOWELS):
+    if noun.startswith(tuple("AEIOaeio")):
         return f"an {noun}"
     return f"a {noun}"
 

@@ -2,6 +2,7 @@
 
 import copy
 import itertools
+from unittest.mock import patch
 
 import pytest
 import torch
@@ -11,7 +12,7 @@ from torch.optim import Optimizer
 from perdure import checkpoint_io
 from perdure.checkpoint_io.restore import loading
 from perdure.checkpoint_io.restore.loading import Loader, Loading
-from perdure.checkpoint_io.restore.optimizer_casts import optimizer_dtypes_kept
+from perdure.checkpoint_io.restore.optimizer_casts import optimizer_dtypes_kept, recorded_casts
 from perdure.checkpoint_io.restore.plan import MismatchReasons
 from perdure.checkpoint_io.restore.restore import StateMismatch
 
@@ -243,3 +244,25 @@ def test_tensors_are_sampled_only_if_an_object_is_loaded(saved, monkeypatch):
     state = {"w": torch.zeros(9)}
     checkpoint_io.load(path, state)
     assert state["w"].equal(torch.ones(9))
+
+
+def grouped_optimizer():
+    first, second = ([nn.Parameter(torch.ones(2)) for _ in range(3)] for _ in range(2))
+    return torch.optim.Adam([{"params": first}, {"params": second, "lr": 0.5}])
+
+
+@pytest.mark.parametrize(("indices", "searched"), [([3, 4, 5], range), ([5, 3, 4], list)])
+def test_torch_does_not_search_a_list_of_consecutive_indices_for_each_tensor(indices, searched):
+    state = {index: {"step": torch.tensor(float(index))} for index in range(6)}
+    state_dict = grouped_optimizer().state_dict() | {"state": state}
+    state_dict["param_groups"][1]["params"] = indices
+    optimizer = grouped_optimizer()
+    parameters = optimizer.param_groups[1]["params"]
+    policy = Optimizer._process_value_according_to_param_policy
+    with patch.object(Optimizer, "_process_value_according_to_param_policy", wraps=policy) as spy, recorded_casts({}):
+        optimizer.load_state_dict(state_dict)
+    _, _, _, groups, _ = spy.call_args.args
+    assert type(groups[1]["params"]) is searched
+    assert optimizer.param_groups[1]["params"] is parameters
+    assert [optimizer.state[each]["step"] for each in parameters] == indices
+    assert state_dict["param_groups"][1]["params"] is indices

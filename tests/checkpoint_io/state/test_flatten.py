@@ -197,3 +197,9 @@ def test_it_is_fast() -> None:
         best = min(best, process_time() - began)
     assert len(flat.tensors) == 3000
     assert best < 0.2
+
+
+def test_each_view_of_an_address_is_tied_to_the_first_one_like_it() -> None:
+    whole = torch.zeros(4)
+    state = {"whole": whole, "half": whole[:2], "same half": whole[:2], "same whole": whole.detach(), "one": whole[:1]}
+    assert flatten(state).ties == {"same half": "half", "same whole": "whole"}

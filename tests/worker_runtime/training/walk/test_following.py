@@ -9,8 +9,10 @@ import pytest
 import torch
 from torch import nn
 
+from perdure.checkpoint_io.state.objects.process import Locality
 from perdure.worker_runtime.training.state.changes import Changes
 from perdure.worker_runtime.training.walk import contents
+from perdure.worker_runtime.training.walk.tracker import Tracker
 
 from .snapshots import python_calls, settled, snapshot
 
@@ -135,3 +137,17 @@ def test_a_large_array_is_never_copied_and_a_step_does_not_hash_it():
         tracemalloc.stop()
     assert peak < model.ring.nbytes / 2
     assert tensor.data_ptr() == model.ring.ctypes.data
+
+
+def test_a_full_scan_makes_no_call_for_an_empty_container_but_finds_its_first_entry():
+    model = nn.Sequential(*(nn.Identity() for _ in range(100)))
+    tracker = Tracker(Locality())
+    tracker.watch({"model": model})
+    assert tracker.scan() == {}
+    with patch.object(tracker, "_is_untouched", wraps=tracker._is_untouched) as spy:
+        assert tracker.scan() == {}
+    assert spy.call_count < 2 * len(model)
+    model[7].register_forward_hook(lambda *_: None)
+    model[8].register_buffer("counts", torch.zeros(1), persistent=False)
+    paths = {node.path for node in tracker.scan()}
+    assert paths == {"model.7._forward_hooks", "model.8._buffers", "model.8._non_persistent_buffers_set"}
