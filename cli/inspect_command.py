@@ -35,8 +35,9 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 def main(args: argparse.Namespace) -> int:
     """Print a job's incidents, goodput and rounds. Returns 0, or 1 if its history is missing or damaged."""
     gc.disable()  # a long history is millions of objects, and none of them is garbage
+    shows_rounds = args.details or args.all_frames or args.json or args.round is not None
     try:
-        reader = HistoryReader(find_viewed_job(args))
+        reader = HistoryReader(find_viewed_job(args), keeps_victims=shows_rounds)
         attempts = attempts_of_job(_until_attempt(reader.read(), args.attempt))
         rounds = _selected_rounds(attempts[-1], args.round)
     except HistoryError as error:

@@ -94,7 +94,7 @@ def _read_in_time(run_dir: Path) -> FoundJob:
 
 def _read(run_dir: Path) -> FoundJob:
     try:
-        attempts = HistoryReader(run_dir).read()
+        attempts = HistoryReader(run_dir, keeps_victims=False).read()
     except HistoryError:
         if (failed := _failed_start(run_dir)) is None:
             raise

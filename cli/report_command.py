@@ -40,7 +40,7 @@ def main(args: argparse.Namespace) -> int:
         args.named_job = args.trace
         args.trace = ""
     try:
-        attempts = HistoryReader(find_viewed_job(args)).read()
+        attempts = HistoryReader(find_viewed_job(args), keeps_victims=False).read()
     except HistoryError as error:
         raise CommandError(error) from None
     model = build_model(attempts, time.time())

@@ -41,7 +41,7 @@ def main(args: argparse.Namespace) -> int:
     console = console_for(sys.stdout)
     code = UNREADABLE
     try:
-        models = _models(HistoryReader(find_viewed_job(args)), is_watching=args.watch)
+        models = _models(HistoryReader(find_viewed_job(args), keeps_victims=False), is_watching=args.watch)
         if args.watch and console.is_terminal and not args.json:
             with Live(console=console, auto_refresh=False) as screen:
                 for model in models:

@@ -219,7 +219,8 @@ class JobMonitor:
 
         def read() -> Goodput | None:
             with self._contained(), contextlib.suppress(HistoryError):
-                return build_model(HistoryReader(self._run_dir).read(), self.now()).goodput
+                attempts = HistoryReader(self._run_dir, keeps_victims=False).read()
+                return build_model(attempts, self.now()).goodput
 
         with trio.move_on_after(READ_TIMEOUT_S if self._writer.wait(0.0) else 0.0):
             return await run_abandonable(read)

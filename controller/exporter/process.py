@@ -114,7 +114,7 @@ class Exporter:
 
     def __init__(self, task: ExportTask, settings: Settings) -> None:
         self._task = task
-        self._reader = HistoryReader(Path(task.run_dir))
+        self._reader = HistoryReader(Path(task.run_dir), keeps_victims=False)
         self._finder = NotificationFinder(task.since, is_first=task.is_first)
         self._events = EVENTS if settings.notify_on == "all" else settings.notify_on.split(",")
         self._metrics = self._command = None

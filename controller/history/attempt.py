@@ -1,10 +1,13 @@
 """The history of one attempt of a job, assembled from its records. No rule of the core is involved."""
 
+from collections.abc import Iterator
 from pathlib import Path
+from typing import NamedTuple
 
 import msgspec
 from msgspec.structs import replace
 
+from ...protocol.faults import FaultKind
 from .earlier_wording import with_typed_fields
 from .records import (
     AssignmentRecord,
@@ -35,6 +38,14 @@ END_IS_MISSING = "the attempt's last records are missing"
 _LEAVING_EVENTS = frozenset({"complete", "left", "terminated", "ending"})
 
 
+class FailedRanks(NamedTuple):
+    """The totals over a round's root cause, companions and victims. stale_s: the longest of them."""
+
+    ranks: int = 0
+    stale_s: float = 0.0
+    lost_with_agent: int = 0
+
+
 class RoundHistory(msgspec.Struct, eq=False):
     """One round, or the time before the first round. All times are Unix times."""
 
@@ -50,6 +61,8 @@ class RoundHistory(msgspec.Struct, eq=False):
     left: float | None = None
     """When the round completed, stopped for a planned restart, or was cut short by the end of the job."""
     failure: RoundFailed | None = None
+    failed: FailedRanks = FailedRanks()
+    """Complete even if the history does not keep the victims of `failure`."""
     spares: int = 0
     """The number of hot spares when all ranks had entered."""
     step: int = -1
@@ -93,9 +106,13 @@ class RoundHistory(msgspec.Struct, eq=False):
 
 
 class AttemptHistory:
-    """One attempt's rounds and end. `path` is the run directory, or its `attempt-N` directory."""
+    """One attempt's rounds and end. `path` is the run directory, or its `attempt-N` directory.
 
-    def __init__(self, path: Path, header: HistoryHeader) -> None:
+    keeps_victims: if False, only the last failed round of an attempt that has not ended lists its victims. Any fault
+        can have all ranks as victims, and only the full details of a round name them.
+    """
+
+    def __init__(self, path: Path, header: HistoryHeader, *, keeps_victims: bool = True) -> None:
         self.path = path
         self.header = header
         """The header of the latest controller."""
@@ -126,7 +143,13 @@ class AttemptHistory:
         self.failovers: list[float] = []
         self.damage = ""
         """Why a part of the stored history is unreadable; empty if all is readable."""
+        self.has_progress = False
+        """Whether any round has a recorded ping."""
+        self._keeps_victims = keeps_victims
+        self._last_failed: RoundHistory | None = None
         self._by_index: dict[int, RoundHistory] = {}
+        self._places: dict[RoundHistory, int] = {}
+        self._lines_on_steps: dict[tuple[str, int | None], list[tuple[RoundHistory, LoggedLine]]] = {}
         self._previous: dict[RoundHistory, RoundHistory | None] = {}
         self._exits: dict[tuple[str, int, int], ProcessEnd] = {}
         self._assignments: tuple[RoundHistory | None, dict[int, AssignmentRecord]] = None, {}
@@ -170,6 +193,20 @@ class AttemptHistory:
         """Return the round directly before `round`, if it is recorded."""
         return self._previous.get(round)
 
+    def place_of(self, round: RoundHistory) -> int:
+        """Return the position of `round` in `rounds`."""
+        return self._places[round]
+
+    def rounds_from(self, round: RoundHistory) -> Iterator[RoundHistory]:
+        """Yield `round`, which is one of `rounds`, and all later ones."""
+        for place in range(self._places[round], len(self.rounds)):
+            yield self.rounds[place]
+
+    def logged_on(self, event: str, function: int, step: int | None) -> list[tuple[RoundHistory, LoggedLine]]:
+        """Return the lines of `result` or `skip` that name this step of a function, each with its round, in order."""
+        found = self._lines_on_steps.get((event, step), ())
+        return [(round, line) for round, line in found if round.function == function]
+
     def exit_of(self, failure: RankFailure) -> ProcessEnd | None:
         """Return how the failed process ended, in its round or later."""
         return failure.exit or self._exits.get((failure.slot, failure.generation, failure.pid))
@@ -204,8 +241,11 @@ class AttemptHistory:
                 self._add_line(record)
             case JobCounters():
                 self._add_counters(record)
-            case RoundBegan() | RoundEntered() | RanksAssigned() | RoundFailed() | LinesOmitted() | ProgressSample():
+            case RoundFailed():
+                self._add_failure(self._round(record.round, record.at), record)
+            case RoundBegan() | RoundEntered() | RanksAssigned() | LinesOmitted() | ProgressSample():
                 self._add_to_round(self._round(record.round, record.at), record)
+                self.has_progress |= isinstance(record, ProgressSample)
             case RankTimes():
                 self.rank_times.append(record)
             case ProcessExited():
@@ -216,6 +256,7 @@ class AttemptHistory:
                 self._add_controller(record)
             case AttemptEnded():
                 self.end, self.gaps = record, [gap for gap in self.gaps if gap.why != END_IS_MISSING]
+                self._forget_victims(self._last_failed)
             case ControllerReplaced():
                 return
         self.last = max(self.last, record.at)
@@ -226,6 +267,26 @@ class AttemptHistory:
         round = self._by_index.get(live.progress.round) if live.progress else None
         if round and live.progress and (not round.progress or live.progress.at > round.progress[-1].at):
             round.progress.append(live.progress)
+            self.has_progress = True
+
+    def _add_failure(self, round: RoundHistory, record: RoundFailed) -> None:
+        round.failure = record if round.failure is None else _merged(round.failure, record)
+        failures = failures_of(record)
+        round.step = max(round.step, *(each.step for each in failures))
+        kinds = [each.kind for each in failures]
+        stale_s = max(each.stale_s for each in failures)
+        round.failed = FailedRanks(len(failures), stale_s, kinds.count(FaultKind.AGENT_LOST.value))
+        # After a failover, another record of the last round may make one of its victims the root cause.
+        last = self._last_failed
+        if last is not None and self._places[round] < self._places[last]:
+            self._forget_victims(round)
+        elif round is not last:
+            self._forget_victims(last)
+            self._last_failed = round
+
+    def _forget_victims(self, round: RoundHistory | None) -> None:
+        if not self._keeps_victims and round is not None and round.failure is not None:
+            round.failure = replace(round.failure, victims=())
 
     def _add_counters(self, record: JobCounters) -> None:
         self.phase = record.phase
@@ -256,6 +317,7 @@ class AttemptHistory:
         if round is None:
             round = self._by_index[index] = RoundHistory(index, at)
             self._previous[round] = self._by_index.get(index - 1)
+            self._places[round] = len(self.rounds)
             self.rounds.append(round)
             self.latest = round
         return round
@@ -263,6 +325,9 @@ class AttemptHistory:
     def _add_line(self, line: LoggedLine) -> None:
         round = self._round(line.round, line.at)
         round.lines.append(line)
+        if round is not self.forming:
+            for step in _named_steps(line):
+                self._lines_on_steps.setdefault((line.event, step), []).append((round, line))
         if line.event in _LEAVING_EVENTS:
             round.left = round.left or line.at
             if line.event == "complete":
@@ -277,7 +342,7 @@ class AttemptHistory:
     @staticmethod
     def _add_to_round(
         round: RoundHistory,
-        record: RoundBegan | RoundEntered | RanksAssigned | RoundFailed | LinesOmitted | ProgressSample,
+        record: RoundBegan | RoundEntered | RanksAssigned | LinesOmitted | ProgressSample,
     ) -> None:
         match record:
             case ProgressSample():
@@ -292,11 +357,14 @@ class AttemptHistory:
                     round.spares = record.spares
             case RanksAssigned():
                 round.assignment = round.assignment or record
-            case RoundFailed():
-                round.failure = record if round.failure is None else _merged(round.failure, record)
-                round.step = max(round.step, *(each.step for each in failures_of(record)))
             case LinesOmitted():
                 round.omitted[record.event] = round.omitted.get(record.event, 0) + record.count
+
+
+def _named_steps(line: LoggedLine) -> list[int | None]:
+    if line.event == "result":
+        return [line.fields.get("step")]
+    return line.fields.get("steps", []) if line.event == "skip" else []
 
 
 def failures_of(record: RoundFailed) -> tuple[RankFailure, ...]:

@@ -54,10 +54,13 @@ class HistoryReader:
     """Reads the history of a run directory, or of one `attempt-N` directory. A file stands for its directory.
 
     Each call of `read` decodes only the records that are new, and updates the objects that earlier calls returned.
+
+    keeps_victims: see `AttemptHistory`. The job's model needs none.
     """
 
-    def __init__(self, given: Path) -> None:
+    def __init__(self, given: Path, *, keeps_victims: bool = True) -> None:
         self.path = given
+        self._keeps_victims = keeps_victims
         self._readers: dict[Path, _AttemptReader] = {}
 
     def read(self) -> list[AttemptHistory]:
@@ -67,7 +70,10 @@ class HistoryReader:
             archived = [self.path / f"attempt-{number}" for number in _attempt_numbers(self.path)]
             if any(directory not in self._readers for directory in archived):
                 self._readers.pop(self.path, None)  # the current attempt has been archived
-            readers = [self._readers.setdefault(each, _AttemptReader(each)) for each in (*archived, self.path)]
+            readers = [
+                self._readers.setdefault(each, _AttemptReader(each, keeps_victims=self._keeps_victims))
+                for each in (*archived, self.path)
+            ]
             attempts = [attempt for reader in readers if (attempt := reader.read()) is not None]
         except PermissionError as error:
             raise HistoryError(f"you may not read {error.filename}: ask the job's owner for permission") from None
@@ -124,8 +130,9 @@ def newest_run_dir(*parents: Path) -> Path | None:
 class _AttemptReader:
     """Reads one attempt's history files, and remembers how far it has read."""
 
-    def __init__(self, directory: Path) -> None:
+    def __init__(self, directory: Path, *, keeps_victims: bool) -> None:
         self._directory = directory
+        self._keeps_victims = keeps_victims
         self._history: AttemptHistory | None = None
         self._archived: AttemptHistory | None = None
         self._segment = directory
@@ -172,7 +179,7 @@ class _AttemptReader:
         self._segment, self._first_line = path, _first_line(path)
         header = _header(path, self._first_line)
         if self._history is None:
-            self._history = AttemptHistory(self._directory, header)
+            self._history = AttemptHistory(self._directory, header, keeps_victims=self._keeps_victims)
         elif not self._offset:
             self._history.add(header)
         self._offset = self._offset or len(self._first_line)

@@ -3,6 +3,7 @@
 import re
 from collections import Counter
 from collections.abc import Sequence
+from itertools import takewhile
 from typing import NamedTuple
 
 import msgspec
@@ -229,10 +230,8 @@ def _rejected_step(setback: IncidentCost) -> int | None:
 
 def _diagnoses(setback: IncidentCost, diagnosis: Diagnosis) -> list[LoggedLine]:
     """Return the lines of the incident's attempt that give its rejected step this diagnosis."""
-    wanted = _rejected_step(setback), diagnosis.value
-    rounds = (round for round in setback.attempt.rounds if round.function == setback.round.function)
-    lines = (line for round in rounds for line in round.logged("result"))
-    return [line for line in lines if (line.fields.get("step"), line.fields.get("verdict")) == wanted]
+    results = setback.attempt.logged_on("result", setback.round.function, _rejected_step(setback))
+    return [line for _, line in results if line.fields.get("verdict") == diagnosis.value]
 
 
 def _actions_for_batches(setbacks: Sequence[IncidentCost]) -> dict[RankFailure, str]:
@@ -265,26 +264,27 @@ def _actions_for_batches(setbacks: Sequence[IncidentCost]) -> dict[RankFailure, 
 
 def _round_that_passed(setback: IncidentCost, step: int) -> RoundHistory | None:
     """Return the first later round of the attempt that has trained `step`, without a skip or a rejected result."""
-    rounds = [round for round in setback.attempt.rounds if round.function == setback.round.function]
-    is_skipped = False
+    attempt = setback.attempt
+    skips = attempt.logged_on("skip", setback.round.function, step)
     has_quarantined = False
-    for round in rounds:
-        is_later = round.began > setback.round.began
+    for round in attempt.rounds_from(setback.round):
+        earlier = [line for logged_in, line in skips if attempt.place_of(logged_in) < attempt.place_of(round)]
+        is_skipped = bool(earlier) and not earlier[-1].fields.get("withdrawn")
+        is_skipped_for_good = is_skipped and len(earlier) == len(skips)
+        if is_skipped_for_good or round.function != setback.round.function:
+            return None
         verdicts = {line.fields.get("verdict") for line in round.logged("result") if line.fields.get("step") == step}
         # With another checkpoint, this diagnosis means that the step has passed.
         is_accepted = not verdicts or (has_quarantined and verdicts == {Diagnosis.CORRECT.value})
-        if is_later and round.reached >= step and is_accepted and not is_skipped:
+        if round is not setback.round and round.reached >= step and is_accepted and not is_skipped:
             return round
-        for line in round.logged("skip"):
-            if step in line.fields["steps"]:
-                is_skipped = not line.fields.get("withdrawn")
-        if round.began >= setback.round.began and round.logged("struck"):
+        if round.logged("struck"):
             has_quarantined = True
     return None
 
 
 def _action_for_passed_step(step: int, passed: RoundHistory, setback: IncidentCost) -> str:
-    earlier = (round for round in setback.attempt.rounds if setback.round.began <= round.began < passed.began)
+    earlier = takewhile(lambda round: round is not passed, setback.attempt.rounds_from(setback.round))
     quarantined = [line.fields["step"] for round in earlier for line in round.logged("struck")]
     if not quarantined:
         return f"find out what makes step {step} unreliable: it has since passed with the same batch"
@@ -453,7 +453,7 @@ def _incident(setback: IncidentCost, remedy: Remedy, action: str) -> Incident:
         summary=wording.what(replace(as_fault(cause), step=-1), short=True),
         rank=None if cause.of_job else cause.rank,
         node="" if cause.of_job else cause.node,
-        others=len(failure.companions) + len(failure.victims),
+        others=round.failed.ranks - 1,
         detail=cause.detail or (cause.exit.stderr if cause.exit else ""),
         hang=failure.hang,
         stacks=failure.stacks,

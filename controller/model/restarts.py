@@ -112,11 +112,10 @@ def _end(attempt: AttemptHistory, round: RoundHistory, measured: _Measured | Non
         return RestartOutcome.TRAINED, entered + measured.trained_s
     if pings := attempt.pings(round):
         return RestartOutcome.TRAINED, max(min(ping.first_at for ping in pings), entered)
-    if round.failure is not None and round.step < 0:
-        # A script that never reports its steps may have trained for hours.
-        reports_steps = any(other.progress for other in attempt.rounds)
-        if round.entered is None or reports_steps:
-            return RestartOutcome.FAILED, round.failure.at
+    # A script that never reports its steps may have trained for hours.
+    may_have_trained = round.entered is not None and not attempt.has_progress
+    if round.failure is not None and round.step < 0 and not may_have_trained:
+        return RestartOutcome.FAILED, round.failure.at
     if round is attempt.latest and attempt.end is None and not (round.fault or round.left):
         return RestartOutcome.OPEN, entered
     return RestartOutcome.NO_STEP, entered

@@ -22,7 +22,7 @@ from msgspec.structs import replace
 
 from ...protocol.exit_codes import ExitCode
 from ...protocol.faults import FaultKind
-from ..history.attempt import AttemptHistory, RoundHistory, failures_of
+from ..history.attempt import AttemptHistory, RoundHistory
 from ..history.progress import stall_limit_s
 from ..history.records import ALIVE_INTERVAL_S, STATUS_INTERVAL_S, ProgressSample
 from .abandoned import AbandonedSteps
@@ -328,7 +328,7 @@ def _undetected_s(round: RoundHistory) -> float:
         return failure.cause.stale_s or inf
     # After a hang, a health check may find the broken GPU, which then takes its place as the root cause.
     if failure.hang or (failure.cause.kind == FaultKind.HEALTH_CHECK and round.logged("hang")):
-        return max(each.stale_s for each in failures_of(failure)) or inf
+        return round.failed.stale_s or inf
     if failure.cause.kind == FaultKind.HEALTH_CHECK:
         return failure.cause.stale_s  # the rank has stalled after a fatal error of its GPU
     return 0.0
@@ -337,9 +337,9 @@ def _undetected_s(round: RoundHistory) -> float:
 def started_again_at(attempt: AttemptHistory, round: RoundHistory) -> float | None:
     """Return when the job was started again, if `round` lost its controller and all of its agents."""
     failure = round.failure
-    if failure is None or len(failures_of(failure)) < round.world_size:
+    if failure is None or round.failed.ranks < round.world_size:
         return None
-    if any(each.kind != FaultKind.AGENT_LOST.value for each in failures_of(failure)):
+    if round.failed.lost_with_agent < round.failed.ranks:
         return None
     since = round.progress[-1].at if round.progress else round.began
     return max((at for at in attempt.failovers if since <= at <= failure.at), default=None)

@@ -21,7 +21,7 @@ def encode_round(history: AttemptHistory, round: RoundHistory, incident: Inciden
     header = history.header
     end = history.end
     is_last = round is history.latest
-    until = float("inf") if is_last else history.rounds[history.rounds.index(round) + 1].began
+    until = float("inf") if is_last else history.rounds[history.place_of(round) + 1].began
     since = float("-inf") if round is (history.rounds or [history.forming])[0] else round.began
     record = {
         "job": header.job,
