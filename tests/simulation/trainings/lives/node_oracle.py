@@ -7,7 +7,7 @@ health check has shown it, or the job has already left that node for it.
 from __future__ import annotations
 
 import re
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 from perdure.controller.core.state.budget import SAME_FAILURE_LIMIT
@@ -45,12 +45,14 @@ class Move:
     """A move that the log has announced.
 
     is_disturbed: a save has failed since, or another incident has begun or struck.
+    rivals: the other nodes with ranks on which a health check has shown a fault since. They may need the spare more.
     """
 
     nodes: list[Node]
     text: str
     is_disturbed: bool = False
     is_called_off: bool = False
+    rivals: list[Node] = field(default_factory=list)
 
 
 class NodeOracle:
@@ -86,13 +88,21 @@ class NodeOracle:
         self._shown[node] = max(map(_harm_of_finding, report.findings), default=Harm.NONE)
         if len(down) == len(node.ports):
             self._shown[node] = Harm.STOPS
-        is_spare = self._previous is not None and node not in self._previous.nodes
-        if is_spare and self._shown[node] > max(shown_before, Harm.MINOR):
-            self.note_disturbance()  # for the job, a spare's fault begins when a health check shows it
+        if self._shown[node] > max(shown_before, Harm.MINOR):
+            self._note_new_finding(node)
         if isinstance(report, NodeHealth) and report.ports is not None:
             rates = [port.rate_gbps for port in report.ports]
             if rates != [FULL_RATE] * len(node.ports):
                 self._shown_at_start[node] = Harm.SLOWS if rates else Harm.STOPS
+
+    def _note_new_finding(self, node: Node) -> None:
+        """For the job, a fault begins when a health check shows it."""
+        if self._previous is not None and node not in self._previous.nodes:
+            self.note_disturbance()
+            return
+        for move in self._moves:
+            if node not in move.nodes:
+                move.rivals.append(node)
 
     def note_line(self, line: Log) -> None:
         if line.event == "bad_node":
@@ -169,7 +179,9 @@ class NodeOracle:
                 self._on_trial[node] = [defect for defect in node.defects if self._has_acted(defect)]
                 continue
             text = f"round {round.index} has ranks on {node} after: {move.text}"
-            is_disturbed = move.is_disturbed or not all(map(self._has_answered, self._by_name.values()))
+            has_lost_spare = any(rival not in round.nodes for rival in move.rivals)
+            have_all_answered = all(map(self._has_answered, self._by_name.values()))
+            is_disturbed = move.is_disturbed or has_lost_spare or not have_all_answered
             require(is_disturbed, Rule.ANNOUNCED_MOVE, f"nothing has interfered, but {text}")
             require(move.is_called_off, Rule.ANNOUNCED_MOVE, f"the log has not called it off, but {text}")
 
