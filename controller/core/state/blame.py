@@ -137,7 +137,8 @@ def symptom_of(fault: Fault) -> str:
     if fault.device_error is DeviceError.OUT_OF_MEMORY:
         return "gpu memory"
     if fault.kind in HANGS:
-        return "hang"
+        # Behind a hot spare's bad path, all ranks wait. That once cleared a node whose own rank kept hanging.
+        return "wait" if fault.of_job else "hang"
     if fault.kind is FaultKind.SIGNAL:
         return "signal"
     if fault.peer_error:

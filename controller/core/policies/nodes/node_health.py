@@ -6,6 +6,7 @@ Rules:
 2. A slot with a broken GPU, or on a node whose `node_health_command` has failed, stays empty for the rest of the job.
    Its rank first leaves the round in the usual way, because it may have a checkpoint to write.
    A GPU that only needs service keeps its rank if that would go to a worse hot spare, until it has an error of CUDA.
+   So does one on which the ranks have already trained on, if the job would end without it.
 3. A doubt excludes nothing. Until the next check, the next round prefers other slots if there are enough.
    A broken GPU that a slot is only guessed to use is a doubt too, until the slot's rank fails with an error of CUDA:
    a process cannot report a GPU on which it gets no context.
@@ -18,6 +19,7 @@ from msgspec.structs import replace
 from .....protocol.faults import DEVICE_FAULT, LINK_FLAP, DeviceError, Fault, FaultKind
 from .....protocol.log_events.faults import NodeHealthEvent, SlotEmptyEvent
 from .....protocol.reports.node_health import Damage, HealthFinding, NodeHealth, Problem
+from ...agents import sizing
 from ...state import wording
 from ...state.doubts import Reason
 from ...state.file_systems import Stall
@@ -65,7 +67,7 @@ def on_report(job: JobState, report: NodeHealth) -> None:
             if finding.problem is Problem.MINOR:
                 continue
             concerned = [record for record in slots if finding.index in (None, record.index)]
-            if _is_better_than_spares(job, concerned, finding):
+            if _keeps_rank(job, concerned, finding):
                 continue
             if finding.problem in _EXCLUDING:
                 exclude(job, concerned, finding)
@@ -78,15 +80,18 @@ def on_report(job: JobState, report: NodeHealth) -> None:
                 _explain_fault(job, concerned, finding)
 
 
-def _is_better_than_spares(job: JobState, records: list[SlotRecord], finding: HealthFinding) -> bool:
-    """Whether the slots' GPU can go on working, and their ranks would otherwise go where a round probably fails."""
+def _keeps_rank(job: JobState, records: list[SlotRecord], finding: HealthFinding) -> bool:
+    """Whether the slots' GPU can go on working, and their ranks have no better place."""
     if finding.problem is not Problem.BROKEN_GPU or finding.damage is not Damage.NONE:
         return False
     if not any(record in job.round.rank_of and record.defect is None for record in records):
         return False
     slots = [other for record in records for other in job.excluded_with(record)]
-    has_spare = spares.can_replace(job, slots, Reason.BROKEN_GPU, coming=True)
-    return has_spare and not spares.can_replace(job, slots, Reason.FAILING_GPU, coming=True)
+    if spares.can_replace(job, slots, Reason.BROKEN_GPU, coming=True):
+        return not spares.can_replace(job, slots, Reason.FAILING_GPU, coming=True)
+    # A minute's silence of other nodes once ended a job, for a GPU that it had been training on.
+    has_stayed = any(record in job.preventive.explained for record in records)
+    return has_stayed and not spares.can_replace(job, slots, Reason.BROKEN_GPU, coming=True, size=sizing.smallest(job))
 
 
 def _without_exclusions_by_command(report: NodeHealth) -> NodeHealth:

@@ -71,10 +71,11 @@ def note_reports(job: JobState, blame: RootCause) -> None:
     reports = _reports_by_node(job, blame)
     evidence.is_hidden_by_outage = _is_hidden_by_outage(evidence, reports)
     if evidence.is_hidden_by_outage:
-        if streak.sitting_out is not None:
-            job.nodes.clear(Reason.BAD_PATH, [streak.sitting_out])  # it may only have noticed the outage first
+        _suspend_sit_out(job)
         return
-    if not _is_second_fault(job, reports):
+    if _is_outage_of_other_component(job, reports):
+        _suspend_sit_out(job)
+    elif not _is_second_fault(job, reports):
         _end_sit_out(job)
     _note_stand_ins(job, evidence, reports)
     _count_mentions(job, evidence, reports)
@@ -105,6 +106,15 @@ def _is_hidden_by_outage(evidence: Evidence, reports: dict[str, FaultReport]) ->
     return has_begun and not evidence.is_widespread and len(reports) > PATH_REPORTERS_LIMIT
 
 
+def _is_outage_of_other_component(job: JobState, reports: dict[str, FaultReport]) -> bool:
+    """Whether many nodes have a failure for which the node that sits out is no suspect.
+
+    A file server's outage once cleared a node without memory, which then got the ranks of a straggler.
+    """
+    streak = job.budget.infrastructure
+    return streak.sitting_out not in streak.latest.suspects and len(reports) > PATH_REPORTERS_LIMIT
+
+
 def _is_second_fault(job: JobState, reports: dict[str, FaultReport]) -> bool:
     """Whether another component has failed during a sit-out, and not in the ranks of its suspects.
 
@@ -114,6 +124,13 @@ def _is_second_fault(job: JobState, reports: dict[str, FaultReport]) -> bool:
     ranks = {report.rank for report in reports.values()}
     involving = [evidence for evidence in streak.evidence.values() if streak.sitting_out in evidence.suspects]
     return bool(involving) and all(each is not streak.latest and not ranks & each.suspect_ranks for each in involving)
+
+
+def _suspend_sit_out(job: JobState) -> None:
+    """Keep the suspect without ranks, but let no requeue avoid it. It may only have noticed the outage first."""
+    node = job.budget.infrastructure.sitting_out
+    if node is not None:
+        job.nodes.clear(Reason.BAD_PATH, [node])
 
 
 def _end_sit_out(job: JobState) -> None:

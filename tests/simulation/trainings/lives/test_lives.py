@@ -41,6 +41,10 @@ FOUND_SEEDS = {
     13148: None,
     13331: None,
     14156: None,
+    14528: None,
+    14537: None,
+    14575: None,
+    14634: None,
 }
 """Lives that have broken a rule, each with the reason if it needs a human. A new kind of incident changes them all."""
 SEARCHED_SEEDS = 10

@@ -91,6 +91,27 @@ def test_only_one_rank_moves_with_the_granularity_of_ranks():
     assert core.seats == ["n0/0", "n0/1", "n2/0", "n1/1"]
 
 
+@pytest.mark.parametrize(
+    ("finding", "message", "settings", "expected"),
+    [
+        (RESET, "a bad sample", {"min_world_size": 4}, ["n0", "n1"]),
+        (RESET, "a bad sample", {"min_world_size": 2}, ["n0"]),
+        (RESET, "CUDA error: launch failure", {"min_world_size": 4}, None),
+        (FATAL, "a bad sample", {"min_world_size": 4}, None),
+    ],
+)
+def test_a_gpu_on_which_the_ranks_have_stayed_ends_no_job_while_it_works(finding, message, settings, expected):
+    core = training(spares=0, **settings)
+    find(core, "n1", finding)
+    assert core.logged("not_moved")
+    core.fault("n1/0", message=message)
+    core.checked("n0")
+    core.checked("n1", finding)
+    core.settle()
+    assert (None if core.phase is JobPhase.STOPPING else nodes(core)) == expected
+    assert list(core.state.nodes_to_avoid()) == ["host1"]
+
+
 def test_a_move_uses_no_budget():
     core = training(max_iterations=2, max_rank_faults=1, num_in_job_restarts=1)
     find(core, "n1", RESET)

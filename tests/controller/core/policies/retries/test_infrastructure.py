@@ -5,7 +5,9 @@ from itertools import pairwise
 import msgspec
 import pytest
 
+from perdure.controller.core.policies.placement.spares import can_replace
 from perdure.controller.core.policies.retries.infrastructure import BRIEF_S, OUTAGE_WINDOW_S
+from perdure.controller.core.state.doubts import Reason
 from perdure.controller.core.state.events import Attached, Opened
 from perdure.controller.core.state.phase import JobPhase
 from perdure.controller.core.state.retries import AttemptCarryover
@@ -241,6 +243,19 @@ def test_an_outage_that_one_node_has_noticed_first_is_waited_for_and_costs_no_no
     assert core.now > OUTAGE_WINDOW_S
 
 
+@pytest.mark.parametrize("fault", [STALE, NETWORK])
+def test_an_outage_of_another_component_does_not_clear_the_node_that_sits_out(fault):
+    core = Cluster()
+    core.fail_while(on_node(core, "n3", OOM))
+    assert len(core.logged("sit_out")) == 1
+    core.fail_while(outage(core, fault, 2 * ROUND_S))
+    core.report(core.seats[0], step=2 * STEP)
+    assert core.phase is JobPhase.RUNNING
+    assert "n3" not in core.world
+    assert not can_replace(core.state, core.state.roster.slots_on("host5"), Reason.STRAGGLER)
+    assert excluded(core) == set()
+
+
 def test_a_suspect_that_fails_again_in_the_place_of_an_excluded_node_is_still_avoided():
     core = Cluster(num_in_job_restarts=6)
     core.fail_while(lambda: on_node(core, "n3", NETWORK)() or on_node(core, "n5", NO_MOUNT)())
@@ -467,6 +482,16 @@ def wait_in_one_collective(core, *, reporters, in_collective, is_stuck=None):
         core.gone(f"{is_stuck}/0", killed_by="it does not answer")
         core.respawn(f"{is_stuck}/0")
     core.settle()
+
+
+@pytest.mark.parametrize("in_collective", [True, False])
+def test_a_wait_of_all_ranks_does_not_clear_a_node_whose_own_rank_has_hung(in_collective):
+    core = Cluster()
+    core.fail_while(on_node(core, "n3", {"kind": FaultKind.SOFT_HANG, "interpreter_runs": True}))
+    assert excluded(core) == {"n3"}
+    wait_in_one_collective(core, reporters=["n0", "n1"], in_collective=in_collective)
+    assert core.logged("node_cleared") == []
+    assert excluded(core) == {"n3"}
 
 
 @pytest.mark.parametrize(("reporters", "in_collective"), [(["n3"], True), (["n3", "n4"], True), (["n3", "n4"], False)])
