@@ -84,7 +84,7 @@ def optimizer_dtypes_kept(model: nn.Module, saved: Mapping[str, Any]) -> Generat
 def _with_range(group: Any) -> Any:
     """torch searches a saved group's indices for each tensor, which takes quadratic time in a list. It keeps none."""
     indices = group["params"]
-    if type(indices) is not list or set(map(type, indices)) != {int}:
+    if indices.__class__ is not list or set(map(type, indices)) != {int}:
         return group
     consecutive = range(indices[0], indices[0] + len(indices))
     if indices != list(consecutive):

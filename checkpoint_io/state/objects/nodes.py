@@ -271,7 +271,7 @@ def own_dict(value: object) -> dict[str, Any]:
 
 def items_of(mapping: Any) -> dict[Any, Any]:
     """Return a copy of a dict's entries without running methods of a subclass."""
-    if type(mapping) is dict:
+    if class_of(mapping) is dict:
         return mapping.copy()
     base: Any = dict
     if is_a(mapping, OrderedDict):

@@ -350,9 +350,10 @@ def _is_plain(node: Node) -> bool:
 
 def _raw_items(node: Node) -> list[Any]:
     slots = node.value
-    if type(slots) is list:
+    kind: Any = type(slots)  # pyright: ignore[reportUnknownVariableType]
+    if kind is list:
         return slots.copy()
-    if type(slots) not in _PLAIN_DICTS:
+    if kind not in _PLAIN_DICTS:
         slots = slots.__dict__
     return [*slots, *slots.values()]
 
