@@ -37,7 +37,7 @@ PROFILES = {"intervals of 10 ms": 0.01, "its defaults": 5.0}
 PROCESSES_PER_CPU = 8
 """Busy processes per CPU that compete with the rank in the false alarm test."""
 
-_WARNING = re.compile(r"^([\d :,-]+) \[WARNING\] .* (Section '(\w+)' has been open|Was out of section)", re.M)
+_WARNING = re.compile(r"^\[?([\d :,-]+)\]? \[WARNING\] .* (Section '(\w+)' has been open|Was out of section)", re.M)
 _SECONDS = re.compile(r" for (\d+\.\d+) s")
 """Extracts the duration of the hang from a fault message."""
 ROUNDED_S = 0.005

@@ -43,6 +43,7 @@ from perdure.protocol.messages.controller_agent import SlotPhase, SlotState
 from perdure.protocol.names import AgentName
 from perdure.protocol.reports.round_progress import RoundProgress
 from perdure.protocol.settings import Settings
+from perdure.protocol.training import TrainingScan
 
 PERDURE = str(Path(sys.executable).with_name("perdure"))
 JOB, PER_NODE, DAY = "month", 8, 24 * 60
@@ -65,6 +66,9 @@ COMMAND_S = 120
 class ModelledJob:
     """A real controller without a socket, and the model of its agents. One training step takes a minute."""
 
+    scan: TrainingScan | None = None
+    """What each agent finds in the checkpoint directories."""
+
     def __init__(self, folder: Path, nodes: int, clock: trio.testing.MockClock) -> None:
         self.directory, self.logbook = RunDirectory(folder), Logbook(folder, JOB, "here")
         self.memory = ReplayedJob(self.directory, JOB, 1, self.logbook)
@@ -78,6 +82,11 @@ class ModelledJob:
             self._controller: Any = service.Controller(options, self.directory, None, self.memory, self.logbook)
         self.monitor = self._controller._monitor
         self._controller._clock.now, self.monitor.now = clock.current_time, lambda: began + clock.current_time()
+
+    def close(self) -> None:
+        self.monitor.close(is_replaced=False)
+        self.memory.close()
+        self.logbook.close()
 
     async def _take(self, events: list[Event]) -> None:
         await self._controller._decide(events, self._clock.current_time())
@@ -95,7 +104,7 @@ class ModelledJob:
             crowd.states[name] = tuple(SlotState(s.slot, s.index, 1, SlotPhase.STARTING) for s in crowd.states[name])
         hellos = [hello for hello in crowd.hellos() if hello.agent not in others]
         await self._take([Attached(replace(h, process=ProcessId("boot", h.order, self._processes))) for h in hellos])
-        await self._take([InventoryReceived(name, f"tcp://{name}:1", ()) for name in names])
+        await self._take([InventoryReceived(name, f"tcp://{name}:1", (), training=self.scan) for name in names])
         crowd.lost = others
         await self._take(crowd.change(phase=SlotPhase.AT_BARRIER, port=9000))
         crowd.lost = set()
@@ -259,9 +268,7 @@ async def run_month(folder: Path, ranks: int, options: argparse.Namespace, clock
                 await job.pass_time(day * DAY, all_ranks=options.all_ranks)
             progress(f"{ranks} ranks: day {day} is over")
         nursery.cancel_scope.cancel()
-    job.monitor.close(is_replaced=False)
-    job.memory.close()
-    job.logbook.close()
+    job.close()
     return rows
 
 

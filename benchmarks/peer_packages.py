@@ -1,7 +1,8 @@
 """Installs the systems that perdure is compared with, each into a directory of its own under `build/peers`.
 
 They stay out of the project's environment, whose tests need other versions, and they use its torch.
-Run this file to install all of them.
+Run this file to install all of them. With `BENCHMARK_PEERS=installed`, the benchmarks that call `activate` use the
+environment's own version instead. That tests a script, but gives no figures to publish.
 """
 
 import compileall
@@ -49,6 +50,8 @@ class Package(NamedTuple):
 
     def activate(self) -> None:
         """Make this process and its children import the package from here. Exit if it is not installed."""
+        if os.environ.get("BENCHMARK_PEERS") == "installed":
+            return
         if not self.directory.exists():
             sys.exit(f"{self} is not in {ROOT}: run {Path(__file__).resolve()} to install it")
         sys.path.insert(0, str(self.directory))

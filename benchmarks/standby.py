@@ -4,7 +4,7 @@ One rank trains with the README's settings. The stall is the wall time that a st
 the next one, in a second job that stages every fourth step. The share of the time follows from that stall and the
 interval that the first job has chosen.
 
-Shapes: llama and moe, as in step_cost.py; large (480 MB of parameters and optimizer state).
+Shapes: toy, llama and moe, as in step_cost.py; large (480 MB of parameters and optimizer state).
 """
 
 import sys
@@ -55,7 +55,7 @@ def measure(shape: str, samples: int, step_s: float) -> list[float]:
 
 def main() -> int:
     parser = argument_parser(__doc__ or "")
-    parser.add_argument("--shapes", nargs="+", choices=SHAPES, default=SHAPES)
+    parser.add_argument("--shapes", nargs="+", choices=[*SHAPES, "toy"], default=SHAPES)
     parser.add_argument("--runs", type=int, default=3, help="pairs of jobs for each shape")
     parser.add_argument("--samples", type=int, default=5, help="measured standby checkpoints in each run")
     parser.add_argument("--step-s", type=float, default=0.5, help="the time that a step waits, as for its GPU")

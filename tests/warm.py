@@ -66,6 +66,8 @@ READ_LATER = ("TORCH_NCCL_", "TORCH_FR_")
 """Prefixes of variables that torch reads only when it creates a process group."""
 READ_BY_ALLOCATOR = {("PYTORCH_CUDA_ALLOC_CONF", "expandable_segments:True")}
 """The self-test gives its agents this setting, which torch reads only when it initialises CUDA."""
+QUIET_BENCHMARK = {("TORCH_CPP_LOG_LEVEL", "fatal")}
+"""The benchmarks give their jobs this setting. Without its effect, torch only prints more."""
 OPTIONS = ("-P", "-u", "-W", "ignore")
 """The supported interpreter options."""
 CHECKOUT = Path(__file__).resolve().parents[1]
@@ -127,7 +129,7 @@ class WarmPopen(Popen):
         if self.imports is not WITH_TORCH:
             return True
         differences = _at_import(env).items() ^ _at_import(_first_environ).items()
-        return differences <= READ_BY_ALLOCATOR
+        return differences <= READ_BY_ALLOCATOR | QUIET_BENCHMARK
 
     def template(self, env: Mapping[str, str]) -> socket.socket:
         return _start_template(self.imports, self.python)
@@ -200,7 +202,9 @@ def _is_understood(command: list[str], python: str, cwd: str) -> bool:
 def _is_parent(command: list[str]) -> bool:
     """Return whether `command` is an agent or starts agents, so that its child processes also get a warm start."""
     program, *words = itertools.dropwhile("-m".__eq__, _program_of(command))
-    is_perdure = os.path.basename(program) in ("perdure", "perdure.cli.main")
+    if Path(program).parent == CHECKOUT / "benchmarks":
+        return "--as-rank" not in words
+    is_perdure = os.path.basename(program) in ("perdure", "perdure.cli.main", "perdure.bin.main")
     return is_perdure and words[:1] in (["run"], ["selftest"], ["rehearse"])
 
 

@@ -25,14 +25,6 @@ SCRIPTS = [
     "mistakes.py",
     "kept_code.py",
 ]
-SMALLEST_SIZES = {
-    "report_bursts.py": ["--ranks=256"],
-    "scale.py": ["--ranks=16", "--rounds=1", "--steady=0.1"],
-    "tolerance.py": ["--runs=1", "--steps=1", "--experts=2"],
-    "transfer.py": ["--ranks=2", "--chunks=1", "--runs=1"],
-    "kept_code.py": ["--runs=1", "--modules=2"],
-}
-"""The benchmarks that have no test of their own, and need only a few seconds of CPU time and no peer's package."""
 
 
 def test_a_round_costs_five_messages_for_each_agent() -> None:
@@ -41,21 +33,6 @@ def test_a_round_costs_five_messages_for_each_agent() -> None:
     assert done.returncode == 0, done.stderr
     costs = json.loads(done.stdout)
     assert (costs["messages"], costs["messages_to_plan"]) == (5 * 300 + 1, 3 * 300 + 1)
-
-
-@pytest.mark.parametrize("script", SMALLEST_SIZES)
-def test_a_cheap_benchmark_runs_at_its_smallest_size(script: str) -> None:
-    done = run(script, "--json", *SMALLEST_SIZES[script])
-    assert done.returncode == 0, done.stderr
-    result = json.loads(done.stdout)
-    assert result["benchmark"] == script.removesuffix(".py")
-    assert result["rows"]
-
-
-def test_the_long_job_is_taken_over_requeued_and_inspected() -> None:
-    done = run("long_job.py", "--json", "--ranks=16", "--days=1", "--faults=1", "--minutes=2")
-    assert done.returncode == 0, done.stderr
-    assert {row["metric"] for row in json.loads(done.stdout)["rows"]} >= {"takeover", "requeue", "inspect"}
 
 
 @pytest.mark.parametrize("script", SCRIPTS)
