@@ -206,8 +206,9 @@ def copy(folder: Path, options: argparse.Namespace) -> Iterator[Figure]:
     }
     times: dict[str, list[float]] = {name: [] for name in sides}
     for _ in range(options.runs):
-        for name, side in sides.items():
-            times[name].append(side().cpu_s)
+        # Both follow the same pause, because pages that have just been freed are cheaper in a virtual machine.
+        for name in ("start", "perdure", "start", "cp"):
+            times[name].append(sides[name]().cpu_s)
             shutil.rmtree(to)
     start_s, whole_s, cp_s = map(statistics.median, times.values())
     details = f"{options.megabytes} MB: {whole_s:.2f} s, of which the start takes {start_s:.2f} s; cp: {cp_s:.2f} s"
@@ -222,7 +223,7 @@ def history_costs(kind: str, length: int) -> tuple[float, int]:
     with Job() as job:
         settings = [f"--run-dir={job.folder}/run", f"--save={job.folder}/save", "--save-interval=3", "--on-busy=wait"]
         script = [str(PEERS / "history_worker.py"), str(job.folder), kind, str(length)]
-        job.essential.append(job.start([*PERDURE, "run", *settings, "--max-restarts=0", *script]))
+        job.essential.append(job.start([*PERDURE, "run", *settings, "--max-restarts=0", "--preload=off", *script]))
         job.wait_for("end of the job", lambda: job.essential[0].poll() == 0, LIMIT_S)
         nbytes = sum(path.stat().st_size for path in job.folder.glob("save/iter_0000006/*"))
         return job.events("end")[0]["cpu_s"], nbytes

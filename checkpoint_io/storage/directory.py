@@ -43,6 +43,10 @@ from .interface import (
 THREADS = 8
 """Threads that hide the latency of reading many small files from a shared file system."""
 
+_WRITE_BYTES = 128 << 10
+"""The size of a write, as in `cp`. Larger ones fill the page cache with huge pages, which took ten times as long in a
+virtual machine."""
+
 _LINK_PREFIX = "save="
 """Begins a note that is stored as a symbolic link, so that other programs do not follow the link."""
 
@@ -261,7 +265,8 @@ def write_new_file(path: Path, contents: Iterable[bytes | memoryview]) -> None:
     """Write and sync a file that must not exist yet. It is visible while it is incomplete."""
     with open(path, "xb", buffering=0) as file:
         for data in contents:
-            write_all(file.fileno(), data)
+            for at in range(0, len(data), _WRITE_BYTES):
+                write_all(file.fileno(), memoryview(data)[at : at + _WRITE_BYTES])
             start_writing(file.fileno(), file.tell() - len(data), len(data))
         os.fsync(file.fileno())
 

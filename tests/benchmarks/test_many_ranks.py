@@ -6,7 +6,7 @@ import pytest
 
 from .running import run
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.release]
 
 
 def test_the_quick_run_measures_every_row_and_meets_the_aims_that_are_no_times() -> None:
