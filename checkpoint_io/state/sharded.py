@@ -82,7 +82,9 @@ class ShardedState:
         kept: dict[Any, Any] = {}
         count = len(self.entries)
         kinds = self._megatron.ShardedBase, self._megatron.LocalNonpersistentObject
-        entries = [] if _is_list_of_scalars(container) else _entries_of(container)
+        # After a restore, a plain tensor may stand for a sharded entry.
+        is_plain = _is_list_of_scalars(container) or (not self._wrappers and _is_dict_of_tensors(container))
+        entries = [] if is_plain else _entries_of(container)
         for key, each in entries:
             each = self._rewrapped(container, key, each)
             if isinstance(each, kinds):
@@ -222,6 +224,10 @@ def _entries_of(container: Any) -> list[tuple[Any, Any]]:
 def _is_list_of_scalars(value: object) -> bool:
     """Check each type once, because long lists of numbers are common."""
     return isinstance(value, list) and set(map(type, cast("list[Any]", value))) <= {int, float, str}
+
+
+def _is_dict_of_tensors(value: object) -> bool:
+    return isinstance(value, dict) and set(map(type, cast("dict[Any, Any]", value).values())) <= {Tensor}
 
 
 def _leaves_of(built: Any) -> Iterator[Any]:

@@ -219,6 +219,10 @@ class Bridge(Framework):
     def state(self, context: TrainContext, origin: Origin, rank: int) -> BridgeState:
         return BridgeState(context, origin, rank)
 
+    @property
+    def checkpointing(self) -> Any:
+        return self._bridge
+
     def save_silently(self, loop: Mapping[str, Any], patches: Patches) -> None:
         bridge = self._bridge
         patches.replace(bridge, "print_rank_0", ignored)

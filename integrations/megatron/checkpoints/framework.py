@@ -90,6 +90,11 @@ class Framework(ABC):
     def state(self, context: TrainContext, origin: Origin, rank: int) -> MegatronState:
         """Return the state that perdure's writer saves."""
 
+    @property
+    @abstractmethod
+    def checkpointing(self) -> Any:
+        """The framework's module with `save_checkpoint` and `generate_state_dict`."""
+
     @abstractmethod
     def save_silently(self, loop: Mapping[str, Any], patches: Patches) -> None:
         """Call the framework's own save of a local checkpoint, with `patches` against its lines and its hooks.

@@ -256,8 +256,12 @@ class MegatronLM(Framework):
     def state(self, context: TrainContext, origin: Origin, rank: int) -> MegatronLMState:
         return MegatronLMState(context, self.config, origin, rank)
 
+    @property
+    def checkpointing(self) -> Any:
+        return import_module(CHECKPOINTING)
+
     def save_silently(self, loop: Mapping[str, Any], patches: Patches) -> None:
-        megatron: Any = import_module(CHECKPOINTING)
+        megatron = self.checkpointing
         patches.replace(megatron, "print_rank_0", ignored)
         patches.replace(megatron, "on_save_checkpoint_start", ignored)
         patches.replace(megatron.ft_integration, "on_checkpointing_start", ignored)

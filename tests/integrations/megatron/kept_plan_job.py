@@ -4,11 +4,12 @@ After some steps, the training changes in a way that a plan must notice.
 """
 
 import json
+import pickle
 import sys
 from unittest import mock
 
 import perdure.megatron
-from perdure.tests.integrations.megatron import tiny_bridge
+from perdure.tests.integrations.megatron import bridge_imports, tiny_bridge
 
 # isort: split
 import torch
@@ -16,10 +17,17 @@ import torch
 from perdure.checkpoint_io.format.extra_files import EXTRA_FILES
 from perdure.checkpoint_io.state.sharded import KeptEntries, ShardedState
 from perdure.integrations.megatron.checkpoints.origin import ORIGIN
+from perdure.integrations.megatron.checkpoints.perdure_writer import kept_plan
 from perdure.integrations.megatron.checkpoints.perdure_writer.kept_plan import KeptPlan
+from perdure.integrations.megatron.checkpoints.standbys import saving
+from perdure.integrations.megatron.checkpoints.standbys.local_save import run_local_save
+from perdure.integrations.megatron.checkpoints.standbys.packing import dequantized
 from perdure.integrations.megatron.checkpoints.state_layout import unchained
 
 state_with_plan = KeptPlan.state
+complete_with_plan = KeptPlan.complete
+kept_parts = []
+"""Those of the latest state."""
 
 
 def contents(state):
@@ -33,11 +41,39 @@ def compare(plan, build):
     with mock.patch("torch.empty", torch.zeros):  # Megatron's padding
         state = state_with_plan(plan, build)
         is_equal = contents(state) == contents(build())
-    report = {"word": "plan", "rank": torch.distributed.get_rank(), "step": state["iteration"]}
-    report |= {"is_kept": isinstance(state["model"], KeptEntries), "is_equal": is_equal}
-    with open("reports.jsonl", "a") as file:
-        file.write(json.dumps(report) + "\n")
+    report(state["iteration"], is_equal=is_equal)
     return state
+
+
+def complete(plan, state, draft):
+    complete_with_plan(plan, state, draft)
+    optimizers = state["optimizer"]
+    moments = [each["param_state"] for each in ([optimizers] if "param_state" in optimizers else optimizers.values())]
+    parts = {"model": [state["model"]], "moments": moments}
+    kept_parts[:] = [name for name, places in parts.items() if all(isinstance(each, KeptEntries) for each in places)]
+
+
+def report(step, *, is_equal):
+    facts = {"word": "plan", "rank": torch.distributed.get_rank(), "step": step}
+    with open("reports.jsonl", "a") as file:
+        file.write(json.dumps(facts | {"kept": kept_parts, "is_equal": is_equal}) + "\n")
+
+
+def local_contents(save):
+    """Transformer Engine's pickles have addresses, so only a resume can show that they are current."""
+    common, objects = pickle.loads(pickle.dumps(save.values))
+    tensors = {name: dequantized(tensor).tolist() for name, tensor in save.tensors.items()}
+    with torch._tensor_str.printoptions(profile="full"):
+        objects = {name: bridge_imports.HAS_ENGINE or repr(each.data) for name, each in objects.items()}
+        return tensors, objects, repr(common)
+
+
+def compare_local_save(framework, loop, plan):
+    with mock.patch("torch.empty", torch.zeros):
+        save = run_local_save(framework, loop, plan)
+        is_equal = local_contents(save) == local_contents(run_local_save(framework, loop))
+    report(framework.step, is_equal=is_equal)
+    return save
 
 
 def replace_moment(context):
@@ -89,8 +125,19 @@ def patch_state_dict(context):
     layer.sharded_state_dict = sharded_state_dict
 
 
+def convert_moments(context):
+    """Do what an optimizer with compressed moments does, and give it new tensors, as a load would."""
+    for wrapper in unchained(context.optimizer):
+
+        def copies(weight, original=wrapper._get_main_param_and_optimizer_states):
+            return {name: tensor.clone() for name, tensor in original(weight).items()}
+
+        wrapper._get_main_param_and_optimizer_states = copies
+    replace_moment(context)
+
+
 def break_plan(context):
-    KeptPlan._with_kept_entries = None
+    kept_plan._built_without = None
 
 
 class Changes(tiny_bridge.Callback):
@@ -104,6 +151,11 @@ class Changes(tiny_bridge.Callback):
 
 if __name__ == "__main__":
     KeptPlan.state = compare
+    KeptPlan.complete = complete
+    saving.run_local_save = compare_local_save
     perdure.megatron.enable()
     options = json.loads(sys.argv[1]) | {"enable": False}
-    tiny_bridge.main(options, [Changes(options.pop("changes"))])
+    main = tiny_bridge.main
+    if "recipe" in options:
+        from perdure.tests.integrations.megatron.fp8_job import main
+    main(options, [Changes(options.pop("changes"))])

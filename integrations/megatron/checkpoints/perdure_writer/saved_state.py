@@ -65,7 +65,7 @@ class MegatronState(ABC):
         self._weights = OwnWeights(context.model)
         # The last tensor keeps any rank from counting as a replica, because `assemble` serves only its own rank.
         self._watched = _WatchedTensors(self._model, self._optimizers, [*self._weights.live, torch.tensor(rank)])
-        self._plan = KeptPlan(self._model, self._optimizers, rank)
+        self._plan = KeptPlan(self._model, self._optimizers)
         self._files: dict[str, str] = {}
         if rank == 0:
             self._files = pack_files(self._constant_files())

@@ -4,7 +4,8 @@ The save is left where Megatron would hand the state dict over for writing. So i
 loader, its reports and the callbacks never follow.
 """
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
+from functools import partial
 from importlib import import_module
 from typing import Any, NoReturn
 
@@ -18,7 +19,9 @@ from ...protocols import LoopArguments
 from ...settings import set_options
 from ..fp8_state import delayed_scalings, note_fp8_state
 from ..framework import Framework
+from ..perdure_writer.kept_plan import Draft, KeptPlan
 from ..state_layout import COUNTERS, unchained
+from ..writer_choice import other_value
 from .packing import LocalSave, core_module, dequantized
 
 OPTIONAL_INTERNALS = ("_modelopt_state",)
@@ -30,19 +33,42 @@ OPTIONS = {
     "dist_ckpt_optim_fully_reshardable": False,  # that format gathers the optimizer's state on one replica
 }
 """The checkpoint options during the save."""
+GENERATE = "generate_state_dict"
+PLANNABLE: dict[str, tuple[object, ...]] = {
+    "model.gtp_weight_remat_size": (None, 1),
+    "model.expert_gtp_weight_remat_size": (None, 1),
+    "optimizer.optimizer_cpu_offload": (None, False),
+    "optimizer.chunked_optimizer_state_offload": (None, False),
+}
+"""With other values, building the state dict may have to gather or move tensors, so no part of it is left out."""
 
 
 class _StateIsBuilt(BaseException):
     """Leaves Megatron's save."""
 
 
-def run_local_save(framework: Framework, loop: LoopArguments) -> LocalSave:
+def plan_for(framework: Framework, loop: LoopArguments) -> KeptPlan | None:
+    """Return the plan for a round's local saves, or None if Megatron has to build their whole state each time."""
+    if other_value(framework.config, PLANNABLE) or not hasattr(framework.checkpointing, GENERATE):
+        return None
+    model = import_module("megatron.core.utils").unwrap_model(loop["model"])
+    return KeptPlan(model, unchained(loop["optimizer"]))
+
+
+def run_local_save(framework: Framework, loop: LoopArguments, plan: KeptPlan | None = None) -> LocalSave:
     """Return the state of the finished step. This is a collective call, which must follow `gather_weights`."""
     built: list[LocalSave] = []
+    drafts: list[Draft] = []
+
+    def generate(plan: KeptPlan, original: Callable[..., Any], *args: Any, **kwargs: Any) -> dict[str, Any]:
+        drafts.append(plan.draft(partial(original, *args, **kwargs)))
+        return drafts[-1].state
 
     def take(state: dict[str, Any], *, parallelization_group: Any, **unused: object) -> NoReturn:
         if COUNTERS not in state and "args" not in state:
             raise UnsavableState(f"this version of {framework.name} leaves its counters out of a local checkpoint")
+        if plan is not None and drafts:
+            plan.complete(state, drafts.pop())
         built.append(LocalSave.of(state, parallelization_group, stateful_loader(loop["train_data_iterator"])))
         raise _StateIsBuilt
 
@@ -50,6 +76,8 @@ def run_local_save(framework: Framework, loop: LoopArguments) -> LocalSave:
     with Patches() as patches:
         set_options(patches, framework.config.checkpoint, **OPTIONS)
         patches.replace(core_module("tensor_aware_state_dict").MCoreTensorAwareStateDict, "from_state_dict", take)
+        if plan is not None:
+            patches.wrap(framework.checkpointing, GENERATE, partial(generate, plan))
         try:
             framework.save_silently(loop, patches)
         except _StateIsBuilt:

@@ -9,16 +9,20 @@ A *packed* state belongs to one rank, and fits only the same layout. It takes th
 """
 
 import io
-from collections.abc import Container, Mapping, Sequence
+from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from functools import partial
+from functools import partial, reduce
 from importlib import import_module
+from itertools import chain
 from math import prod
-from typing import Any, NamedTuple
+from operator import or_
+from typing import Any, NamedTuple, TypeVar, cast
+from weakref import WeakKeyDictionary
 
 import torch
 from torch import Tensor
 
+from .....checkpoint_io.state.sharded import KeptEntries
 from .....protocol.patching.internals import Internals
 from .....worker_runtime import Round
 from .....worker_runtime.training.checkpointer import checkpointer_of
@@ -39,6 +43,7 @@ PACKING_INTERNALS = Internals(
     f"Use a version that they are tested with ({CORES_WITH_WRITER})",
 )
 
+T = TypeVar("T")
 Shapes = Mapping[str, tuple[tuple[int, ...], torch.dtype]]
 """The shape and the dtype of a rank's tensors, by name."""
 
@@ -61,6 +66,12 @@ def dequantized(tensor: Tensor) -> Tensor:
         return tensor
     with torch.no_grad():
         return tensor.dequantize()
+
+
+def _as_plain(tensor: Tensor) -> Tensor:
+    if type(tensor) is Tensor and not tensor.requires_grad:
+        return tensor
+    return dequantized(tensor).detach()
 
 
 def divide(ranks: Sequence[Shapes]) -> dict[str, SharedTensor]:
@@ -96,6 +107,20 @@ class _Serialized:
         return partial(torch.load, map_location="cpu", weights_only=False), (self._file,)
 
 
+def _merged(parts: Iterable[Mapping[str, T]]) -> dict[str, T]:
+    return {name: value for part in parts for name, value in part.items()}
+
+
+class _Merged:
+    """Unpickles to one dict with the entries of several, so that a constant one is serialized only once."""
+
+    def __init__(self, parts: list[_Serialized]) -> None:
+        self._parts = parts
+
+    def __reduce__(self) -> tuple[object, tuple[object, ...]]:
+        return reduce, (or_, self._parts)
+
+
 def _is_tensor(piece: Any) -> bool:
     return isinstance(piece, core_module("mapping").ShardedTensor)
 
@@ -106,6 +131,49 @@ def _name_of(piece: Any) -> str:
     if flat := getattr(piece, "flattened_range", None):
         name += f"[{flat.start}:{flat.stop}]"
     return name
+
+
+class _Named(NamedTuple):
+    """The data of `ShardedTensor`s, and the `ShardedObject`s, each by name."""
+
+    tensors: dict[str, Tensor]
+    objects: _Serialized
+
+    @classmethod
+    def of(cls, pieces: Iterable[Any]) -> "_Named":
+        kind = core_module("mapping").ShardedTensor
+        tensors: dict[str, Tensor] = {}
+        objects: dict[str, Any] = {}
+        for piece in pieces:
+            if isinstance(piece, kind):
+                tensors[_name_of(piece)] = piece.data
+            else:
+                objects[piece.unique_key] = piece
+        return cls(tensors, _Serialized(objects))
+
+
+_NAMED = WeakKeyDictionary[KeptEntries, _Named]()
+
+
+def _named(kept: KeptEntries) -> _Named:
+    if kept not in _NAMED:
+        named = _Named.of(chain(*kept.pieces.values(), kept.objects.values()))
+        _NAMED[kept] = named._replace(tensors={name: tensor.detach() for name, tensor in named.tensors.items()})
+    return _NAMED[kept]
+
+
+def _take_kept(nested: Any) -> Iterator[KeptEntries]:
+    """Remove the kept entries from a state, and yield them."""
+    if isinstance(nested, dict):
+        for key, each in list(cast("Any", nested).items()):
+            if isinstance(each, KeptEntries):
+                del nested[key]
+                yield each
+            elif isinstance(each, dict | list):
+                yield from _take_kept(each)
+    elif isinstance(nested, list):
+        for each in cast("Any", nested):
+            yield from _take_kept(each)
 
 
 def _of_rank(rank: int, entries: dict[str, Any]) -> dict[str, Any]:
@@ -124,23 +192,20 @@ class LocalSave:
     """
 
     tensors: dict[str, Tensor]
-    values: _Serialized
+    values: tuple[_Serialized, _Merged]
     group: Any
     loader: _Serialized | None
 
     @classmethod
     def of(cls, state: dict[str, Any], group: Any, loader: Any | None) -> "LocalSave":
         """Take a sharded state dict apart, without a collective. The loader may wait for its workers."""
+        parts = list(map(_named, _take_kept(state)))
         sharded, common = core_module("state_dict_utils").save_preprocess(state, validate_access_integrity=False)
-        tensors: dict[str, Tensor] = {}
-        objects: dict[str, Any] = {}
-        for piece in core_module("dict_utils").nested_values(sharded):
-            if _is_tensor(piece):
-                tensors[_name_of(piece)] = piece.data
-            else:
-                objects[piece.unique_key] = piece
+        parts.append(_Named.of(core_module("dict_utils").nested_values(sharded)))
+        tensors = _merged([part.tensors for part in parts])
+        objects = _Merged([part.objects for part in parts])
         loader_state = None if loader is None else _Serialized(loader.save_state())
-        return cls(tensors, _Serialized((common, objects)), group, loader_state)
+        return cls(tensors, (_Serialized(common), objects), group, loader_state)
 
 
 class Packer:
@@ -153,10 +218,14 @@ class Packer:
         self._rank = rank
         self._left_to_others = {name for name, tensor in shared.items() if tensor.owner != group_rank}
         self._shared = _Serialized({name: tuple(tensor) for name, tensor in shared.items()})
+        self._order = dict.fromkeys(first.tensors)
 
     def pack(self, save: LocalSave) -> dict[str, Any]:
-        names = [name for name in save.tensors if name not in self._left_to_others]
-        tensors = {name: dequantized(save.tensors[name]).detach() for name in names}
+        # Another order of the same tensors would need another layout of the staging buffers.
+        if save.tensors.keys() != self._order.keys():
+            self._order = dict.fromkeys(save.tensors)
+        names = [name for name in self._order if name not in self._left_to_others]
+        tensors = {name: _as_plain(save.tensors[name]) for name in names}
         entries: dict[str, Any] = {"tensors": tensors, "values": save.values, "shared": self._shared}
         if save.loader is not None:
             entries["loader"] = save.loader

@@ -30,9 +30,10 @@ from ..framework import Framework
 from ..megatron_writer.save_record import SaveRecord
 from ..megatron_writer.whole_checkpoint import can_keep_whole
 from ..origin import ORIGIN, Origin, omitted_state
+from ..perdure_writer.kept_plan import KeptPlan
 from ..writer_choice import other_value
 from .eligibility import StandbySupport, awaits_commit, copies_whole_state, packed_layout, standby_support
-from .local_save import find_unsaved, gather_weights, has_updated, run_local_save, try_local_save
+from .local_save import find_unsaved, gather_weights, has_updated, plan_for, run_local_save, try_local_save
 from .packing import PACKING_INTERNALS, Packer
 
 OVERLAPPING: dict[str, tuple[object, ...]] = {
@@ -68,6 +69,7 @@ class MegatronStandbys:
         self._cause = ""
         self._packer: Packer | None = None
         """None until the trial has passed."""
+        self._plan: KeptPlan | None = None
         self._trial_step = 0
         """The first step at which the trial may run."""
         self._trial_distance = 1
@@ -214,7 +216,7 @@ class MegatronStandbys:
     def _build_state(self, packer: Packer, loop: LoopArguments) -> dict[str, Any]:
         self._has_garbage = True
         gather_weights(loop)
-        return packer.pack(run_local_save(self._framework, loop)) | self._labels()
+        return packer.pack(run_local_save(self._framework, loop, self._plan)) | self._labels()
 
     def _labels(self) -> dict[str, str]:
         if self._round.rank != 0:
@@ -246,6 +248,7 @@ class MegatronStandbys:
             self._postpone_trial(step, str(error))
             return
         self._packer = packer
+        self._plan = plan_for(self._framework, loop)
         cycle_of(self._round).end_votes(step)  # perdure's writer may have marked the first updates
         if not other_value(config, OVERLAPPING):
             self.patches.before(loop["optimizer"], "step", checkpointer.before_update)
