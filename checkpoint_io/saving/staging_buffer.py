@@ -11,6 +11,7 @@ import ctypes
 import errno
 import mmap
 import os
+from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence, Set
 from contextlib import suppress
 from operator import attrgetter, eq
@@ -98,6 +99,13 @@ def _call(device: torch.device, function: Callable[[Any], Any]) -> str | None:
         return str(error)
     thread.join()  # the timeout of the checkpointing section bounds this wait
     return next(iter(errors), None)
+
+
+def _names_by_device(tensors: Mapping[str, Tensor]) -> dict[torch.device, list[str]]:
+    names = defaultdict[torch.device, list[str]](list)
+    for name, tensor in tensors.items():
+        names[tensor.device].append(name)
+    return names
 
 
 class StagingError(RuntimeError):
@@ -263,8 +271,7 @@ class StagingBuffer:
     def launch(self, tensors: Mapping[str, Tensor]) -> list[Any]:
         """Queue the copies of tensors on devices, and return their side streams. Pins the buffer if necessary."""
         busy: list[Any] = []
-        for device in {tensor.device for tensor in tensors.values()}:
-            names = [name for name, tensor in tensors.items() if tensor.device == device]
+        for device, names in _names_by_device(tensors).items():
             views = [self._views[name] for name in names]
             sources = [tensors[name] for name in names]
             if device.type != "cuda":
