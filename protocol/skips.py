@@ -3,10 +3,15 @@
 Steps count from 1, as in the log and in Megatron's `iterations_to_skip`.
 """
 
+from collections.abc import Iterable
+
 import msgspec
+from msgspec.structs import replace
 
 OWN_STEPS_LIMIT = 1000
 """The most steps of a script's own list that a rank reports."""
+LISTED_STEPS = 8
+"""The most consecutive steps that an option for Megatron lists. A longer range is left to the shell's `seq`."""
 
 
 class Experiment(msgspec.Struct, frozen=True):
@@ -38,6 +43,52 @@ class Skip(msgspec.Struct, frozen=True, omit_defaults=True):
     experiment: Experiment | None = None
 
 
+class SkipRange(msgspec.Struct, frozen=True, omit_defaults=True):
+    """The steps from `first` to `last` of the first resilient function, which `perdure rollback --skip` leaves out.
+
+    experiment: The one that was rolled back. None in the operator's request.
+    """
+
+    first: int
+    last: int
+    experiment: Experiment | None = None
+
+    def __str__(self) -> str:
+        return str(self.first) if self.first == self.last else f"{self.first}-{self.last}"
+
+    @property
+    def steps(self) -> range:
+        return range(self.first, self.last + 1)
+
+
+def merged(ranges: Iterable[SkipRange]) -> tuple[SkipRange, ...]:
+    """Return the same steps in ascending ranges that neither overlap nor touch."""
+    result: list[SkipRange] = []
+    for each in sorted(ranges, key=lambda each: each.first):
+        if result and each.first <= result[-1].last + 1:
+            result[-1] = replace(result[-1], last=max(result[-1].last, each.last))
+        else:
+            result.append(each)
+    return tuple(result)
+
+
+def up_to(ranges: Iterable[SkipRange], step: int) -> tuple[SkipRange, ...]:
+    """Return the parts of `ranges` that are not after `step`."""
+    return tuple(replace(each, last=min(each.last, step)) for each in ranges if each.first <= step)
+
+
+def after(ranges: Iterable[SkipRange], step: int) -> tuple[SkipRange, ...]:
+    """Return the parts of `ranges` that are after `step`."""
+    return tuple(replace(each, first=max(each.first, step + 1)) for each in ranges if each.last > step)
+
+
+def describe(ranges: Iterable[SkipRange]) -> str:
+    """Return `step 5` or `steps 5, 11-20`."""
+    ordered = merged(ranges)
+    is_one_step = sum(len(each.steps) for each in ordered) == 1
+    return f"{'step' if is_one_step else 'steps'} {', '.join(map(str, ordered))}"
+
+
 class SkipOptions(msgspec.Struct, frozen=True, tag="skip_options"):
     """Megatron has begun to train, and can skip steps.
 
@@ -59,14 +110,21 @@ class SkipOptions(msgspec.Struct, frozen=True, tag="skip_options"):
     experiment: Experiment | None = None
     is_new_start: bool = False
 
-    def override(self, steps: list[int]) -> str:
-        """Return the option with which Megatron alone skips `steps` and its own ones."""
-        numbers = [str(step) for step in sorted({*self.own, *steps})]
+    def override(self, steps: list[int], ranges: Iterable[SkipRange] = ()) -> str:
+        """Return the option with which Megatron alone skips `steps`, `ranges` and its own steps, for a shell."""
+        single = (SkipRange(step, step) for step in (*self.own, *steps))
+        sequence = "seq -s," if self.is_bridge else "seq"
+        numbers: list[str] = []
+        for each in merged([*single, *ranges]):
+            if len(each.steps) > LISTED_STEPS:
+                numbers.append(f"$({sequence} {each.first} {each.last})")
+            else:
+                numbers += map(str, each.steps)
         if self.is_bridge:
             return f"train.iterations_to_skip=[{','.join(numbers)}]"
         return f"--iterations-to-skip {' '.join(numbers)}"
 
 
-def is_inherited(skip: Skip, experiment: Experiment | None, *, is_new_start: bool) -> bool:
+def is_inherited(skip: Skip | SkipRange, experiment: Experiment | None, *, is_new_start: bool) -> bool:
     """Whether a round of `experiment` takes over a skip of its training's record."""
     return not is_new_start or experiment is None or experiment.is_same(skip.experiment)

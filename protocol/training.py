@@ -27,9 +27,10 @@ from .exactness import NO_EVIDENCE, Exactness, SuspectLosses
 from .lost_work import Setback
 from .reports.standby import StandbyHistory
 from .settings import Settings
-from .skips import Skip
+from .skips import Skip, SkipRange
 
-VERSION = 1
+VERSION = 2
+"""The newest format of a stored record; see `TrainingRecord.version`."""
 ID_BITS = 30
 LOCAL_ONLY = 1
 """The ID of the training of all jobs that have only local checkpoints. Other IDs are random and greater."""
@@ -72,6 +73,7 @@ class Rollback(msgspec.Struct, frozen=True, omit_defaults=True):
     """The attempt `attempt_id` went back to the checkpoint of `step` that the attempt `base_attempt_id` had saved.
 
     launched_with: Only for `perdure rollback`: the job's `ckpt_step` and `rollback_id`, which count as carried out.
+    skip_ranges: Only while it is pending: the training's ranges once it has taken effect. Empty if they stay the same.
     """
 
     step: int
@@ -79,6 +81,7 @@ class Rollback(msgspec.Struct, frozen=True, omit_defaults=True):
     attempt_id: int = msgspec.field(name="epoch")
     rollback_id: int | None = None
     launched_with: tuple[int | None, int | None] | None = None
+    skip_ranges: tuple[SkipRange, ...] = ()
 
     def abandons(self, step: int, attempt_id: int, function: int = 0) -> bool:
         """Whether a checkpoint is on the branch that this rollback has left. The base is one of function 0."""
@@ -128,6 +131,7 @@ class TrainingRecord(msgspec.Struct, frozen=True, omit_defaults=True):
         begun_function: The latest resilient function that has begun to train.
         has_voted: All ranks have come to a vote through the store for an update, so they do not update in turn.
         skips: The steps that the training skips, and those whose skip was withdrawn.
+        skip_ranges: The steps that it skips for `perdure rollback --skip`, in ascending order.
         setback: The last finished step and the stated risk of an attempt that has ended early.
         function_homes: The `trainer_save_dir` of the resilient functions after the first.
         home_age: Only on a node that also stores the record in the home: the greatest `age` that it has stored there.
@@ -166,6 +170,19 @@ class TrainingRecord(msgspec.Struct, frozen=True, omit_defaults=True):
     before_inexact: tuple[int, int, int] | None = None
     suspect_losses: SuspectLosses | None = None
     repeating: tuple[int, ...] = ()
+    skip_ranges: tuple[SkipRange, ...] = ()
+
+    @property
+    def version(self) -> int:
+        """The format in which to store the record. A reader of format 1 would train on the skipped ranges."""
+        return VERSION if self.own_skip_ranges else 1
+
+    @property
+    def own_skip_ranges(self) -> tuple[SkipRange, ...]:
+        """The ranges that the attempt itself skips, which follows its pending rollback."""
+        if self.pending is not None and self.pending.skip_ranges:
+            return self.pending.skip_ranges
+        return self.skip_ranges
 
     @property
     def age(self) -> tuple[int, int]:

@@ -104,7 +104,7 @@ def write_training(path: Location, record: TrainingRecord, *, had_checkpoint: bo
         if record.home_age is not None and stored.training.home_age is not None:
             record = replace(record, home_age=max(record.home_age, stored.training.home_age))
     inode = _lasting_inode(path.parent) if path.name == IN_HOME else 0
-    content = TrainingFile(VERSION, record, had_checkpoint, inode)
+    content = TrainingFile(record.version, record, had_checkpoint, inode)
     if content != stored and record.replaces(stored.training if stored else None):
         storage(path).write(encode_readable(content))
         storage(path.parent).sync()

@@ -109,6 +109,14 @@ class LoopProgress:
         self._leave("step", "setup", "first step")
         self._has_unreported_step = True
 
+    def on_skipped_step(self) -> None:
+        """Megatron reads a batch and leaves it out. A range of such steps may take longer than any timeout."""
+        self._report_activity()
+        if "setup" in self._open:
+            self._enter("setup")
+        elif "relaxed setup" in self._open:
+            self._enter("relaxed setup", relaxed_setup(self.round, self._collective_s))
+
     def on_eval_step_start(self) -> None:
         self._leave("relaxed setup")
         self._is_in_eval_step = True

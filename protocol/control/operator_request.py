@@ -5,6 +5,7 @@ from enum import Enum
 import msgspec
 
 from ..config.knobs import Value
+from ..skips import SkipRange
 
 
 class Action(str, Enum):
@@ -39,6 +40,7 @@ class OperatorRequest(msgspec.Struct, frozen=True, tag="operator", omit_defaults
     values: For SET, the parsed settings. `rank_section_timeouts` has only the sections that change.
     step: For ROLLBACK, the checkpoint's step.
     all_threads: For STACKS, whether to include the threads other than the main one.
+    skip_ranges: For ROLLBACK, the steps to leave out.
     """
 
     name: str
@@ -52,3 +54,4 @@ class OperatorRequest(msgspec.Struct, frozen=True, tag="operator", omit_defaults
     step: int = -1
     all_threads: bool = False
     forces: bool = False
+    skip_ranges: tuple[SkipRange, ...] = ()

@@ -76,7 +76,7 @@ from ..reports.stacks import AgentStacks, RequestStacks
 from ..reports.standby import StandbyCost, StandbyHistory
 from ..reports.step_times import StepTimes
 from ..settings import Settings
-from ..skips import Skip, SkipOptions
+from ..skips import Skip, SkipOptions, SkipRange
 from ..training import TrainingScan
 from .log_line import LogLine
 
@@ -581,6 +581,8 @@ class Directive(msgspec.Struct, frozen=True, tag="directive", omit_defaults=True
     code_orders: CodeOrders = CodeOrders()
     pair_test: PairOrder | None = None
     """The agent's part in the test of the nodes in pairs, between two rounds."""
+    skip_ranges: tuple[SkipRange, ...] = ()
+    """The ranges of steps that Megatron skips in `round`."""
 
 
 class InjectFault(msgspec.Struct, frozen=True, tag="harm"):

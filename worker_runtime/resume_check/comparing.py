@@ -37,6 +37,8 @@ def compare(entry: Entry | None, index: int, step: StepRecord, conditions: Condi
         return result
     if entry.steps[index].blank_steps != step.blank_steps:  # a new process warms up before it replays a CUDA graph
         return StepComparison(Comparison.NO_RECORD, "the earlier run has recorded other steps")
+    if earlier.skipped != conditions.skipped:
+        return StepComparison(Comparison.NO_RECORD, "the earlier run has skipped other steps")
     if is_same_edition(earlier, conditions):
         return result
     # What the user has changed on purpose may explain the difference, but need not: a run's name would not.
@@ -58,6 +60,8 @@ def is_same_edition(earlier: Conditions, now: Conditions) -> bool:
 def is_evidence(entry: Entry, conditions: Conditions) -> bool:
     """Whether the steps of `entry` can prove that a resume under `conditions` is wrong."""
     earlier = entry.conditions
+    if earlier.skipped != conditions.skipped:
+        return False
     return bool(entry.steps) and is_same_edition(earlier, conditions) and earlier.world_size == conditions.world_size
 
 

@@ -98,6 +98,7 @@ class Conditions(msgspec.Struct, frozen=True):
     kernels: Identifies the device and the libraries if a forward pass is deterministic. Otherwise it is empty.
     is_update_deterministic: The backward pass is deterministic too.
     edition: The job's edition, which changes when a start takes the present files. 0 if every start does.
+    skipped: The first and the last step of each range that Megatron skips on request.
     """
 
     world_size: int
@@ -107,6 +108,7 @@ class Conditions(msgspec.Struct, frozen=True):
     kernels: str
     is_update_deterministic: bool
     edition: int = 0
+    skipped: tuple[tuple[int, int], ...] = ()
 
 
 class Entry(msgspec.Struct, omit_defaults=True):

@@ -49,6 +49,7 @@ def on_request(job: JobState, event: OperatorAsked) -> None:
 def _title(request: OperatorRequest) -> str:
     words = [request.target, str(request.step) if request.step >= 0 else "", "--keep" if request.keeps else ""]
     words.append("--force" if request.forces else "")
+    words += (f"--skip {each}" for each in request.skip_ranges)
     words += (f"{name}={show(value).removesuffix(' s')}" for name, value in request.values.items())
     given = excerpt(" ".join(filter(None, words)))
     return f"perdure {request.action.value}{f' {given}' if given else ''} by {request.who}"

@@ -17,7 +17,7 @@ from ....protocol.reports.checked_step import REJECTED, CheckedStep
 from ....protocol.reports.observation import StallReport
 from ....protocol.reports.position import Position
 from ....protocol.reports.rescue import RescueOffer, RescueOrder
-from ....protocol.skips import Skip
+from ....protocol.skips import Skip, SkipRange
 from .blame import HANGS, FaultReport, RootCause, find_root_cause, is_bare_death
 from .diagnoses import CaseKey, Diagnosis
 from .replicas import ReplicaMismatch
@@ -262,6 +262,7 @@ class RoundValidation(msgspec.Struct):
     fallback_age: Age | None = None
     """The round's checkpoints above this age may hold corrupted state."""
     skips: tuple[Skip, ...] = ()
+    skip_ranges: tuple[SkipRange, ...] = ()
     """The steps that Megatron skips in the round."""
 
     def __post_init__(self) -> None:

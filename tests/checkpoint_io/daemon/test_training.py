@@ -17,6 +17,7 @@ from perdure.controller.core.state.events import ScriptConfigured
 from perdure.controller.core.state.phase import JobPhase
 from perdure.protocol.arguments import arguments_of, digest_of
 from perdure.protocol.checkpoints import SaveId
+from perdure.protocol.skips import Experiment, SkipRange
 from perdure.protocol.training import Rollback, TrainingRecord
 
 from ...controller.core.saves.states import fault_of
@@ -247,13 +248,25 @@ def test_the_stored_sample_opens():
     assert read_training(STORED / "training-1" / IN_HOME) == TrainingFile(1, record, True)
 
 
+def test_the_stored_ranges_open_and_only_a_record_with_ranges_has_their_format(tmp_path):
+    record = read_training(STORED / "training-2" / IN_HOME).training
+    experiment = Experiment("recipe", "job")
+    assert record.skip_ranges == (SkipRange(11, 50, experiment),)
+    assert record.own_skip_ranges == (SkipRange(11, 50, experiment), SkipRange(61, 70, experiment))
+    versions = []
+    for each in (record, replace(record, skip_ranges=()), replace(record, skip_ranges=(), pending=None)):
+        write_training(tmp_path / IN_HOME, each, had_checkpoint=True)
+        versions.append(read_training(tmp_path / IN_HOME).version)
+    assert versions == [2, 2, 1]
+
+
 def test_the_stored_launch_opens_and_its_arguments_are_still_recognized():
     record = read_training(STORED / "training-1-launch" / IN_HOME).training
     arguments = arguments_of(["python", "train.py", "--fold", "0", "lr=0.1"])
     assert (record.arguments, record.launch, record.is_paused) == (arguments, digest_of(arguments), True)
 
 
-@pytest.mark.parametrize(("content", "fix"), [("{", "repair it"), ('{"version": 2}', "upgrade perdure")])
+@pytest.mark.parametrize(("content", "fix"), [("{", "repair it"), ('{"version": 3}', "upgrade perdure")])
 def test_a_record_that_cannot_be_read_stops_the_job(content, fix):
     Attempt("a")
     Path("a", IN_HOME).write_text(content)

@@ -34,6 +34,21 @@ def test_a_step_is_reported_before_its_evaluation():
     round.resumed_after.assert_called_once_with(3)
 
 
+@pytest.mark.parametrize("uses_sections", [True, False])
+def test_each_skipped_step_renews_the_timeouts_of_the_setup_but_is_no_finished_step(uses_sections):
+    round = mock_round(settings=Settings(), resume=None)
+    progress = LoopProgress(round, lambda: 4, uses_sections=uses_sections)
+    limit = round.section if uses_sections else round.pause
+    with progress:
+        progress.relax_setup(SimpleNamespace(distributed_timeout_minutes=10))
+        round.report_activity.reset_mock()
+        for _ in range(3):
+            progress.on_skipped_step()
+        assert (limit.call_count, limit.return_value.__exit__.call_count) == (4, 3)
+    assert round.report_activity.call_count == 3
+    round.ping.assert_not_called()
+
+
 def test_only_the_code_around_the_last_evaluations_follows_the_training():
     round = mock_round(settings=Settings())
     progress = LoopProgress(round, lambda: 4, uses_sections=False)

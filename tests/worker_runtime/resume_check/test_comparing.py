@@ -4,7 +4,7 @@ import pytest
 from msgspec.structs import replace
 
 from perdure.protocol.checkpoints import SaveId
-from perdure.worker_runtime.resume_check.comparing import compare
+from perdure.worker_runtime.resume_check.comparing import compare, is_evidence
 from perdure.worker_runtime.resume_check.records import ITEMS, Batch, Conditions, Entry, StepRecord
 
 EXACT = Conditions(2, 7, script=4, arguments=5, kernels="cpu", is_update_deterministic=True)
@@ -65,3 +65,14 @@ def test_the_recorded_learning_rates_may_differ_by_rounding(rates, conditions, e
 def test_a_warm_up_may_add_a_batch():
     batch = Batch(1, 2)
     assert result(StepRecord([1.0], [batch]), StepRecord([9.0, 1.0], [batch, batch])) == "SAME_LOSS"
+
+
+def test_a_step_that_differs_after_other_ranges_were_skipped_proves_nothing():
+    earlier = replace(EXACT, edition=1)
+    skipped = ((11, 20),)
+    assert result(StepRecord([1.0]), StepRecord([2.0]), earlier, skipped=skipped) == "NO_RECORD"
+    assert result(StepRecord([1.0]), StepRecord([1.0]), earlier, skipped=skipped) == "SAME_LOSS"
+    assert result(StepRecord([1.0]), StepRecord([2.0]), replace(earlier, skipped=skipped)) == "OTHER_LOSS"
+    entry = Entry(SaveId(10, 7, 0), "durable", earlier, [StepRecord([1.0])])
+    assert is_evidence(entry, earlier)
+    assert not is_evidence(entry, replace(earlier, skipped=skipped))

@@ -200,7 +200,7 @@ def _record_in_home(job: JobState, scan: TrainingScan, durable: set[SaveId]) -> 
         new = replace(new, arguments=stored.arguments, heirs=stored.heirs, skips=stored.skips)
         new = replace(new, divergences=stored.divergences, longest_setup_s=stored.longest_setup_s)
         new = replace(new, longest_first_step_s=stored.longest_first_step_s, begun_function=stored.begun_function)
-        new = replace(new, exactness=stored.exactness)
+        new = replace(new, exactness=stored.exactness, skip_ranges=stored.skip_ranges)
         return replace(new, rollbacks=stored.rollbacks, pending=stored.pending, repeating=stored.repeating)
     later = [record for record in job.training.on_nodes if record.id == stored.id or record.owns(stored.age[0])]
     if any(record.home_age is not None and record.home_age > stored.age for record in later):
