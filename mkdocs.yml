@@ -25,7 +25,7 @@ validation:
 nav:
   - Start: [Overview: index.md, tutorial.md, bridge.md, support.md]
   - Protect a training: [trainer.md, recipes.md, frameworks.md, megatron.md, scripts.md, resilient.md, checkpoints.md, rehearse.md]
-  - Run a job: [slurm.md, nodes.md, gpus.md, operating.md, incidents.md, runbook.md, security.md]
+  - Run a job: [slurm.md, nodes.md, gpus.md, operating.md, training.md, incidents.md, runbook.md, security.md]
   - Concepts: [faults.md, state.md, results.md, performance.md, design.md]
   - Reference: [configuration.md, timeouts.md, commands.md, api.md, log.md, json.md, exit-codes.md, megatron-reference.md, checkpoints-reference.md, slurm-reference.md]
   - Project: [changelog.md, contributing.md, architecture.md, benchmarks.md]
