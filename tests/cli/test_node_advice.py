@@ -7,7 +7,7 @@ import subprocess
 import pytest
 from msgspec.structs import replace
 
-from perdure.cli import job_list
+from perdure.cli import node_list
 from perdure.cli.control import live_job
 from perdure.cli.main import main
 from perdure.controller.core.job import Job
@@ -116,8 +116,8 @@ def test_jobs_lists_a_node_whose_gpu_fails_now_and_then(tmp_path):
         core.settle()
     core.stop_at_once(75, "the time limit")
     write_history(core, tmp_path)
-    model = build_model(HistoryReader(tmp_path).read(), 0.0)
-    assert job_list._faults_by_node(model, tmp_path) == {"host1": 3}
+    attempts = HistoryReader(tmp_path).read()
+    assert node_list.read_nodes(tmp_path, attempts, build_model(attempts, 0.0)).faults == {"host1": 3}
 
 
 def test_a_node_that_was_lost_and_has_trained_since_is_not_to_be_drained(tmp_path, capsys):
