@@ -1,7 +1,7 @@
 """The job's logger, which writes to `perdure.log`, to stderr and, with all fields, to `perdure.jsonl`.
 
-The files have every line under its event's released name. Stderr is the console, which shows the lines and names that
-`protocol/log_events` declares for it.
+The files have every line. Stderr is the console, which shows the lines that `protocol/log_events` declares for it.
+The console and `perdure.log` have the same name for an event, and the JSON has its released name.
 
 The controller's event loop only formats a line and queues it. Each output has its own thread, so that a stalled
 terminal delays neither the files nor the job. See `outputs.py` for lines that cannot be written.
@@ -74,13 +74,13 @@ class Logbook:
             fields.setdefault("detail", detail)
             more = f" [{counted(len(detail.splitlines()), 'more line')} in {STRUCTURED_NAME}]"
         record = self._record(log, text)
+        kind = DECLARED[event]
+        shown = replace(record, event=kind.console_name(fields))
         for output in self._readable:
-            output.put(readable(record, self._host, more))
+            output.put(readable(shown, self._host, more))
         if event == "fault" and fields.get("awaits_exit"):
             self._awaits_signal = True
-        kind = DECLARED[event]
         if kind.is_on_console(log.level) and log.brief != "":
-            shown = replace(record, event=kind.console_name(fields))
             if log.brief:  # it names its process by itself
                 shown = replace(shown, text=log.brief, rank=None, slot=None, host=self._host)
             self._show(shown, more)

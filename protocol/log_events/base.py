@@ -24,7 +24,7 @@ class LogEvent(msgspec.Struct, frozen=True):
     """The timeout that `text` reports. The log appends the advice for it."""
 
     shown_as: ClassVar[str] = ""
-    """The event's name on the console, if its released name means nothing to a newcomer."""
+    """The event's name on the console and in `perdure.log`, if its released name means nothing to a newcomer."""
     is_routine: ClassVar[bool] = False
     """Whether the console leaves out the event's lines of level `info`, because they need no attention."""
 
@@ -34,7 +34,7 @@ class LogEvent(msgspec.Struct, frozen=True):
 
     @classmethod
     def console_name(cls, fields: Mapping[str, Any]) -> str:
-        """Return the name under which the console shows a line of this event that has these JSON `fields`."""
+        """Return the name under which the console and `perdure.log` show a line with these JSON `fields`."""
         return cls.shown_as or cls.event_name()
 
     @classmethod

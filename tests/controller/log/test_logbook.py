@@ -155,7 +155,7 @@ def test_a_standbys_write_and_a_spares_new_start_follow_their_fault_on_the_conso
     assert shown == ["FAULT", "STANDBY", "CHECKPOINT", "PROGRAM"]
 
 
-def test_the_console_has_its_own_names_and_no_routine_lines(tmp_path: Path) -> None:
+def test_the_log_has_the_consoles_names_and_also_the_routine_lines(tmp_path: Path) -> None:
     stream = io.StringIO()
     book = Logbook(tmp_path, "llama", "head", stream)
     log(book, "depot", "cannot scan", level="warning")
@@ -166,7 +166,8 @@ def test_the_console_has_its_own_names_and_no_routine_lines(tmp_path: Path) -> N
     book.close(20)
     released = ["depot", "save_failed", "save_failed", "complete", "ending"]
     assert [record["event"] for record in records(tmp_path)] == released
-    assert [line[56:].split()[0].lower() for line in texts(tmp_path)] == released
+    named = [line[56:].split()[0] for line in texts(tmp_path)]
+    assert named == ["STORAGE", "SKIPPED", "SAVE_FAILED", "COMPLETE", "ENDING"]
     shown = [line[30:].split()[0] for line in stream.getvalue().splitlines()]
     assert shown == ["STORAGE", "SKIPPED", "SAVE_FAILED", "ENDING"]
 
@@ -180,7 +181,7 @@ def test_the_rank_column_is_not_repeated_in_the_text(tmp_path: Path) -> None:
     assert [line[56:] for line in texts(tmp_path)] == [
         "FAULT      killed by SIGKILL",
         "KILLED     was killed: no progress",
-        "SLOT_GONE  n2/15: killed by SIGKILL",
+        "EXITED     n2/15: killed by SIGKILL",
     ]
     assert records(tmp_path)[0]["text"] == "rank 3 (n2/1): killed by SIGKILL"
 
@@ -344,11 +345,11 @@ def test_a_long_message_is_one_complete_line(tmp_path: Path, text: str, level: s
     book.close(20)
     first, second = texts(tmp_path)
     shown = text.replace("\x1b", "\\x1b")
-    assert first.endswith(f" RANK       {shown}".rstrip())
+    assert first.endswith(f" NOTE       {shown}".rstrip())
     assert shown.rstrip() in second
     assert second.endswith("[2 more lines in perdure.jsonl]")
     on_console = [line.partition(" NOTE ")[2] for line in stream.getvalue().splitlines()]
-    assert on_console == [line.partition(" RANK ")[2] for line in (first, second)]
+    assert on_console == [line.partition(" NOTE ")[2] for line in (first, second)]
     assert [record["text"] for record in records(tmp_path)] == [text, text]
 
 
