@@ -69,7 +69,7 @@ def run_side(job: Job, side: str, options: dict[str, Any], launcher: Sequence[st
     gpus = job.folder / f"gpus-{side}"
     gpus.mkdir()
     environment |= {"STUBCUDA_DIR": str(gpus), "STUBCUDA_GPUS": "1", "STUBCUDA_MEMORY_MB": "81920"}
-    job.essential[:] = [job.start(command, CUDA_VISIBLE_DEVICES="0", **environment)]
+    job.essential[:] = [job.start(command, commands=False, CUDA_VISIBLE_DEVICES="0", **environment)]
     job.wait_for(f"end of the training under {side}", lambda: bool(job.events("end", side=side)), LIMIT_S)
     job.kill_all()
 

@@ -16,9 +16,9 @@ import torch
 
 from perdure.checkpoint_io.format.extra_files import EXTRA_FILES
 from perdure.checkpoint_io.state.sharded import KeptEntries, ShardedState
+from perdure.integrations.megatron.checkpoints import kept_plan
+from perdure.integrations.megatron.checkpoints.kept_plan import KeptPlan
 from perdure.integrations.megatron.checkpoints.origin import ORIGIN
-from perdure.integrations.megatron.checkpoints.perdure_writer import kept_plan
-from perdure.integrations.megatron.checkpoints.perdure_writer.kept_plan import KeptPlan
 from perdure.integrations.megatron.checkpoints.standbys import saving
 from perdure.integrations.megatron.checkpoints.standbys.local_save import run_local_save
 from perdure.integrations.megatron.checkpoints.standbys.packing import dequantized

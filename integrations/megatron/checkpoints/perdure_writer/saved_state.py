@@ -30,9 +30,9 @@ from .....worker_runtime.training.checkpointer import checkpointer_of
 from ...autograd_graphs import RoundGraphs
 from ...protocols import Config, TrainContext
 from ..collectives import first_of_any_rank, gathered
+from ..kept_plan import KeptPlan, has_extra_state
 from ..origin import ORIGIN, ORIGIN_FILE, Origin
 from ..state_layout import COUNTERS, layout_of, unchained
-from .kept_plan import KeptPlan, has_extra_state
 from .own_weights import OwnWeights
 
 OPTIONAL_INTERNALS = ("_modelopt_state", "_all_gather_param_group_metadata")

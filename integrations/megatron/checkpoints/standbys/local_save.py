@@ -19,7 +19,7 @@ from ...protocols import LoopArguments
 from ...settings import set_options
 from ..fp8_state import delayed_scalings, note_fp8_state
 from ..framework import Framework
-from ..perdure_writer.kept_plan import Draft, KeptPlan
+from ..kept_plan import Draft, KeptPlan
 from ..state_layout import COUNTERS, unchained
 from ..writer_choice import other_value
 from .packing import LocalSave, core_module, dequantized

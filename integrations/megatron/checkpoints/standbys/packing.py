@@ -15,7 +15,7 @@ from functools import partial, reduce
 from importlib import import_module
 from itertools import chain
 from math import prod
-from operator import or_
+from operator import or_  # pyright: ignore[reportUnknownVariableType]
 from typing import Any, NamedTuple, TypeVar, cast
 from weakref import WeakKeyDictionary
 
@@ -118,7 +118,7 @@ class _Merged:
         self._parts = parts
 
     def __reduce__(self) -> tuple[object, tuple[object, ...]]:
-        return reduce, (or_, self._parts)
+        return cast("Any", (reduce, (or_, self._parts)))
 
 
 def _is_tensor(piece: Any) -> bool:

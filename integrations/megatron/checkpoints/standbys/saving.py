@@ -27,10 +27,10 @@ from ...protocols import LoopArguments
 from ...settings import has_automatic_local_interval, warn_once
 from ..collectives import first_of_any_rank, on_any_rank
 from ..framework import Framework
+from ..kept_plan import KeptPlan
 from ..megatron_writer.save_record import SaveRecord
 from ..megatron_writer.whole_checkpoint import can_keep_whole
 from ..origin import ORIGIN, Origin, omitted_state
-from ..perdure_writer.kept_plan import KeptPlan
 from ..writer_choice import other_value
 from .eligibility import StandbySupport, awaits_commit, copies_whole_state, packed_layout, standby_support
 from .local_save import find_unsaved, gather_weights, has_updated, plan_for, run_local_save, try_local_save

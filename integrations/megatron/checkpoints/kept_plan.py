@@ -22,10 +22,10 @@ from typing import Any, NamedTuple, cast
 import torch
 from torch import Tensor
 
-from .....checkpoint_io.state.sharded import KeptEntries, ShardedState
-from .....protocol.optional.switches import KEPT_PLAN
-from .....protocol.patching.patches import Patches
-from .version_checks import chunk_names
+from ....checkpoint_io.state.sharded import KeptEntries, ShardedState
+from ....protocol.optional.switches import KEPT_PLAN
+from ....protocol.patching.patches import Patches
+from .perdure_writer.version_checks import chunk_names
 
 OPTIONAL_INTERNALS = ("_state_dict_hooks", "_state_dict_pre_hooks")
 
