@@ -19,6 +19,8 @@ from ..state.engines import WHOLE_SHAPES
 from .safetensors_files import Exported, divide
 from .selection import MODEL, Contents, ExportError, Selection, engines, select
 from .sources import Source
+from .tokenizer_files import ENTRY as TOKENIZER
+from .tokenizer_files import read_tokenizer
 
 DESCRIPTION = "perdure_export"
 FORMAT = 1
@@ -35,6 +37,7 @@ class Description(msgspec.Struct, frozen=True):
     renamed: the exported names that differ from those in the model. The checkpoint must have these tensors.
     omitted: the tensors that the loader recreates, such as tied weights.
     objection: why the framework could not load an export.
+    tokenizer: the entry with the files of the tokenizer or processor. Empty if there is none.
     """
 
     format: int = FORMAT
@@ -42,6 +45,8 @@ class Description(msgspec.Struct, frozen=True):
     renamed: dict[str, str] = {}
     omitted: list[str] = []
     objection: str = ""
+    tokenizer: str = ""
+    why_no_tokenizer: str = "an earlier release of perdure has saved the checkpoint"
 
 
 class OutputFile(NamedTuple):
@@ -67,7 +72,8 @@ def plan_export(source: Source, entry: str | None, dtype: str | None, shard_byte
     dtype: torch's name of the dtype for floating-point tensors of 16 bits or more; None keeps the saved ones.
     """
     contents = source.contents()
-    selection = select(contents, entry)
+    weights = {name: path for name, path in contents.tensors.items() if not name.startswith(f"{TOKENIZER}.")}
+    selection = select(contents._replace(tensors=weights), entry)
     is_described = selection.entry in (MODEL, f"{MODEL}.module") and DESCRIPTION in contents.values
     description = _decoded(source.text(DESCRIPTION)) if is_described else Description()
     if objection := description.objection or _missing(description, selection):
@@ -92,11 +98,19 @@ def plan_export(source: Source, entry: str | None, dtype: str | None, shard_byte
     homes = {each.name: file.name for file, shard in zip(files, shards, strict=True) for each in shard.tensors}
     configs = description.configs
     files += [_json_file(name, _with_dtype(configs[name], dtype)) for name in _CONFIGS if name in configs]
+    notes = _notes(selection)
+    if description.tokenizer:
+        taken = {INDEX, *(file.name for file in files)}
+        tokenizer = read_tokenizer(source, description.tokenizer)
+        files += [OutputFile(name, len(data), [data]) for name, data in tokenizer.items() if name not in taken]
+    elif configs:
+        fix = "if the model needs one, add it with its save_pretrained"
+        notes.append(f"the export has no tokenizer or processor, because {description.why_no_tokenizer}; {fix}")
     if not is_adapter:
         total = sum(each.nbytes for each in tensors)
         files.append(_json_file(INDEX, {"metadata": {"total_size": total}, "weight_map": homes}))
     summary = f"{counted(len(tensors), 'tensor')} of {selection.entry or '.'!r}"
-    return Export(files, summary, _notes(selection))
+    return Export(files, summary, notes)
 
 
 def _decoded(text: str) -> Description:

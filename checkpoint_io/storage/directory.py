@@ -197,8 +197,13 @@ class DirectoryStorage:
         names: list[str] = []
 
         def write(name: str, size: int, contents: Iterable[bytes]) -> None:
-            write_new_file(unfinished / name, contents)
-            names.append(name)
+            path = unfinished / name
+            path.parent.mkdir(parents=True, exist_ok=True)
+            write_new_file(path, contents)
+            for parent in Path(name).parents[:-1]:
+                sync_directory(unfinished / parent)
+            if (top := Path(name).parts[0]) not in names:
+                names.append(top)
 
         try:
             unfinished.mkdir(parents=True)

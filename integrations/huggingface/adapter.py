@@ -12,7 +12,7 @@ import inspect
 import json
 import time
 from collections.abc import Mapping
-from functools import lru_cache, partial
+from functools import cache, lru_cache, partial
 from importlib import import_module
 from itertools import chain
 from pathlib import Path
@@ -29,11 +29,12 @@ from ...worker_runtime.training.state.state import bucket_layouts
 from .changes import trainer_changes
 from .data import TrainerData
 from .evaluation import EvaluationLoaders
-from .export import export_entry
+from .export import export_entries
 from .generations import generations_of, restore_generations
 from .level import further_state, obstacle_to_restore
 from .native import TrainerCheckpoints
 from .restart_times import time_restart
+from .tokenizer import stored_tokenizer
 
 _module: Any = import_module("transformers.trainer")
 
@@ -201,7 +202,8 @@ class _TrainerAdapter:
         self._frozen: set[str] = set()
         """The names of the parameters that the checkpoints leave out."""
         self._buckets: Mapping[str, Any] = {}
-        self._export: dict[str, str] = {}
+        self._export: dict[str, object] = {}
+        self._tokenizer = cache(partial(stored_tokenizer, trainer))
         self._prepared: Any = None
         self._restored: dict[str, Any] | None = None
         """What remains to be restored when the first epoch begins."""
@@ -353,7 +355,7 @@ class _TrainerAdapter:
             prepared = original(*args, **kwargs)
             self._buckets = bucket_layouts("model", self._trainer.model_wrapped)
             self._watch_objects()
-        self._export = export_entry(self._model())
+        self._export = export_entries(self._model(), self._tokenizer)
         self._began = time.monotonic()
         return prepared
 

@@ -6,10 +6,13 @@ defines the fields. The description is computed once, without a collective and w
 
 import copy
 import json
+from collections.abc import Callable
 from importlib import import_module
 from typing import Any
 
 import torch
+
+from .tokenizer import StoredTokenizer
 
 ENTRY = "perdure_export"
 FORMAT = 1
@@ -17,8 +20,8 @@ OPTIONAL_INTERNALS = ("_tp_info",)
 _WRAPPERS = ("_orig_mod", "_checkpoint_wrapped_module")
 
 
-def export_entry(model: Any) -> dict[str, str]:
-    """Return the entry to add to the state, given the model without wrappers. It is empty for other kinds of models."""
+def export_entries(model: Any, tokenizer: Callable[[], StoredTokenizer]) -> dict[str, object]:
+    """Return the entries to add to the state, given the model without wrappers. Other kinds of models have none."""
     try:
         if getattr(model, "peft_config", None):
             fields = _describe_adapter(model)
@@ -28,7 +31,9 @@ def export_entry(model: Any) -> dict[str, str]:
             return {}
     except Exception as error:  # only an export needs the description, so the training continues
         fields = {"objection": f"the job could not describe its model ({type(error).__name__}: {error})"}
-    return {ENTRY: json.dumps({"format": FORMAT, **fields}, sort_keys=True, default=_json_value)}
+    stored = tokenizer()
+    description = json.dumps({"format": FORMAT, **fields, **stored.fields}, sort_keys=True, default=_json_value)
+    return {ENTRY: description, **stored.entries}
 
 
 def _json_value(value: Any) -> object:

@@ -1,10 +1,13 @@
 """`perdure checkpoints export`: the saved weights bit for bit, or nothing."""
 
+import io
 import json
 import os
 import shutil
 import sys
+import zipfile
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -16,6 +19,7 @@ from perdure.checkpoint_io.api import drop_in
 from perdure.checkpoint_io.export import model_files
 from perdure.checkpoint_io.format.marks import mark_bad
 from perdure.checkpoint_io.restore.read_watch import ReadProgress
+from perdure.integrations.huggingface.tokenizer import stored_tokenizer
 
 from ...checkpoint_io.ranks import run_ranks
 from ...checkpoint_io.sample_checkpoints import flip_bit
@@ -231,3 +235,61 @@ def test_small_files_read_the_checkpoint_at_most_twice(export, tmp_path, monkeyp
     monkeypatch.setattr(ReadProgress, "add", lambda _, nbytes: counts.append(nbytes))
     assert_same(export(tmp_path / "iter_0000000", "--max-shard-size", "1MB"), weights)
     assert 1 < sum(counts) / sum(each.nbytes for each in weights.values()) <= 2
+
+
+def saved_with(folder, fields, entries=()):
+    """Return a checkpoint of a described model."""
+    description = json.dumps({"format": 1, "configs": {"config.json": {}}, **fields})
+    state = {"model": {"w": torch.ones(2)}, model_files.DESCRIPTION: description, **dict(entries)}
+    checkpoint_io.save(state, checkpoint_id=folder / "described")
+    drop_in.close()
+    return folder / "described"
+
+
+def trainer_with(tokenizer, collator=None):
+    return SimpleNamespace(processing_class=tokenizer, data_collator=collator)
+
+
+@pytest.mark.parametrize("is_in_collator", [False, True])
+def test_the_tokenizers_files_are_exported_beside_the_model(capsys, tmp_path, is_in_collator):
+    def save_pretrained(directory):
+        Path(directory, "templates").mkdir()
+        for name in ("tokenizer.json", "templates/a.jinja", "templates/b.jinja", "config.json"):
+            Path(directory, name).write_text(name)
+
+    tokenizer = SimpleNamespace(save_pretrained=save_pretrained)
+    trainer = trainer_with(None, SimpleNamespace(tokenizer=tokenizer)) if is_in_collator else trainer_with(tokenizer)
+    source = saved_with(tmp_path, *stored_tokenizer(trainer))
+    (to := tmp_path / "empty").mkdir()
+    code, output, error = call(capsys, "export", "--save", source, to)
+    assert code == 0, error
+    assert exported(to).keys() == {"w"}
+    for name in ("tokenizer.json", "templates/a.jinja", "templates/b.jinja"):
+        assert (to / name).read_text() == name
+    assert json.loads((to / "config.json").read_text()) == {}
+    assert "no tokenizer" not in output
+    assert "other entries" not in output
+
+
+@pytest.mark.parametrize(
+    ("trainer", "why"),
+    [
+        (None, "an earlier release of perdure has saved the checkpoint"),
+        (trainer_with(None), "the Trainer had no processing_class"),
+        (trainer_with(SimpleNamespace(save_pretrained=os.mkdir)), "the job could not save it (FileExistsError"),
+    ],
+)
+def test_an_export_without_a_tokenizer_says_why(export, tmp_path, trainer, why):
+    stored = ({}, {}) if trainer is None else stored_tokenizer(trainer)
+    assert export(saved_with(tmp_path, *stored)).keys() == {"w"}
+    assert f"the export has no tokenizer or processor, because {why}" in export.output
+
+
+@pytest.mark.parametrize(("name", "why"), [("../outside", "outside the export"), (None, "holds no tokenizer")])
+def test_a_wrong_archive_exports_nothing(export, tmp_path, name, why):
+    buffer = io.BytesIO(b"no archive")
+    if name:
+        with zipfile.ZipFile(buffer, "w") as archive:
+            archive.writestr(name, "")
+    entries = {"perdure_tokenizer.0": torch.frombuffer(bytearray(buffer.getvalue()), dtype=torch.uint8)}
+    assert why in export(saved_with(tmp_path, {"tokenizer": "perdure_tokenizer.0"}, entries))

@@ -82,6 +82,27 @@ def test_frameworks(script, monkeypatch, framework, ranks, options, source):  # 
     check(run.folder, source)
 
 
+TOKENIZER = """
+from transformers import AutoTokenizer
+for step in map(int, (path.name.removeprefix("iter_") for path in Path("saved").glob("iter_*"))):
+    assert main(["checkpoints", "copy", "--save", "saved", f"--step={step}", f"copy{step}"]) == 0
+    assert main(["checkpoints", "export", "--save", f"copy{step}", f"model{step}"]) == 0
+    tokenizer = AutoTokenizer.from_pretrained(f"model{step}")
+    assert tokenizer("abc")["input_ids"] == [1, 2, 3]
+    assert tokenizer.chat_template == {"default": "a", "tools": "b"}
+"""
+
+
+@pytest.mark.release
+def test_the_tokenizer_is_in_every_checkpoint_even_if_a_replica_has_saved_rank_0(script, monkeypatch):  # noqa: F811
+    monkeypatch.setenv("HF_HUB_OFFLINE", OFFLINE["HF_HUB_OFFLINE"])
+    run = script("huggingface", 2, tokenizer=True, args={"save_strategy": "no", "max_steps": 4})
+    job = run.run_job({"step 3": "kill 0"}, save_interval=100)
+    assert [line["step"] for line in job.log("checkpoint")] == [2, 4]
+    assert [line["result"] for line in job.log("resume_check")] == ["verified"]
+    check(run.folder, TOKENIZER)
+
+
 LOOP = """
 import numpy as np, torch, torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel

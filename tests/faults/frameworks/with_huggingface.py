@@ -68,6 +68,14 @@ def build_model():
     return model
 
 
+def build_tokenizer():
+    if not OPTIONS.get("tokenizer"):
+        return None
+    tokenizer = transformers.GPT2Tokenizer(vocab={"<|endoftext|>": 0, "a": 1, "b": 2, "c": 3}, merges=[])
+    tokenizer.chat_template = {"default": "a", "tools": "b"}  # the second is saved in a subdirectory
+    return tokenizer
+
+
 @perdure.huggingface.resilient
 def main():
     enter_directory()
@@ -95,6 +103,7 @@ def main():
         Stream(rows) if OPTIONS.get("stream") else rows,
         [{"input_ids": row["input_ids"][:7]} for row in rows[:6]],
         callbacks=[Faults(), *([transformers.EarlyStoppingCallback(patience, 10.0)] if patience else [])],
+        processing_class=build_tokenizer(),
     )
     last = get_last_checkpoint("out") if OPTIONS.get("resumes", True) and os.path.isdir("out") else None
     result = trainer.train(resume_from_checkpoint=last)
