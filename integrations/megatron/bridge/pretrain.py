@@ -60,6 +60,7 @@ from ..tested_versions import BRIDGES
 from ..world_sizes import allowed_sizes, group_size
 from .checkpointing import CHECKPOINT_INTERNALS, Bridge, checkpoints_of
 from .energon import is_at_beginning
+from .learning_rates import follow_configured_rates
 from .warm_up import warm_up_stages
 
 TRAINING = "megatron.bridge.training"
@@ -205,6 +206,7 @@ def _run_resiliently(
             watch_end_of_data(patches, import_module(LOADERS), bridge)
             checkpoints = call_checkpoints.begin_round(round, bridge)
             bridge.guard_loads(checkpoints, patches)
+            follow_configured_rates(patches, round, config)
             skip = functools.partial(_skip_steps, round, patches, bridge, checkpoints, given.get("forward_step_func"))
             callbacks.register("on_train_start", skip)
             if checkpoints is not None:

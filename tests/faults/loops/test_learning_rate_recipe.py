@@ -11,7 +11,8 @@ from ...warm import WITH_TORCH, WarmPopen
 from ..decorated_trainers import PRELOADED
 from ..framework_scripts import DEADLINE_S, OFFLINE
 
-RECIPE = (ROOT / "docs" / "recipes.md").read_text().partition("## Lowering the learning rate")[2]
+PAGE = (ROOT / "docs" / "training.md").read_text()
+RECIPE = PAGE.partition("### With perdure's loop or Hugging Face")[2].partition("\n## ")[0]
 SCALE, LOOP, CALLBACK = re.findall(r"```python\n(.*?)```", RECIPE.replace("41000", "4").replace("100000", "10"), re.S)
 
 HEAD = """
@@ -76,7 +77,7 @@ def test_the_rates_are_halved_once_after_a_rollback(launch, tmp_path, monkeypatc
     assert "OSError: injected" in job.output()
     advice = [line["text"] for line in job.log() if "although this job starts with" in line["text"]]
     assert advice
-    assert all(text.endswith("recipes.md#lowering-the-learning-rate") for text in advice)
+    assert all(text.endswith("training.md#a-lower-learning-rate") for text in advice)
 
 
 def with_warm_up(optimizer):

@@ -61,7 +61,7 @@ _KNOWN_ENTRIES = 8
 OPTIONAL_INTERNALS = ("_last_lr",)
 _RATE_KEYS = frozenset({"lr", "initial_lr", "max_lr", "min_lr", "base_lrs", *OPTIONAL_INTERNALS})
 """Where an optimizer and its scheduler keep copies of one learning rate. These names only select the advice."""
-_CHANGE_RATE = "to change the learning rate and keep its schedule, see docs/recipes.md#lowering-the-learning-rate"
+_CHANGE_RATE = "to change the learning rate and keep its schedule, see docs/training.md#a-lower-learning-rate"
 _SHOWN = 5
 
 

@@ -26,7 +26,7 @@ from .....protocol.host.slurm import runs_in_turn
 from .....protocol.optional.switches import STANDBYS
 from .....protocol.patching.patches import Patches
 from .....worker_runtime import Round
-from .....worker_runtime.training.job_requests import report_checkpoint_in
+from .....worker_runtime.training.job_requests import ScriptRefused, report_checkpoint_in
 from .....worker_runtime.training.runtime_notes import Experiment, is_device_failure, is_peer_error
 from ...settings import warn_once
 from ..collectives import CannotResume, first_of_any_rank, from_rank_zero, gathered, refuse_resume
@@ -294,7 +294,7 @@ class CheckpointLoad:
         try:
             return load()
         except Exception as error:
-            if type(error) is RestoreError or is_peer_error(error) or is_device_failure(error):
+            if type(error) in (RestoreError, ScriptRefused) or is_peer_error(error) or is_device_failure(error):
                 raise
             why = f"{self._framework.name} cannot load this standby checkpoint: {error!r}"
             if lacks_room(error):  # the next round may have the memory
@@ -313,6 +313,8 @@ class CheckpointLoad:
         except SystemExit as error:  # with code 0, on several errors in a checkpoint
             name = self._framework.name
             raise CannotResume(f"{name} has exited while it loaded step {chosen.step}; see rank 0's output") from error
+        except ScriptRefused:  # the checkpoint is not at fault
+            raise
         except (Exception, _DcpError, DamagedCheckpoint):
             if chosen.root:
                 with suppress(OSError):
