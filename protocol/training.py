@@ -73,6 +73,8 @@ class Rollback(msgspec.Struct, frozen=True, omit_defaults=True):
     """The attempt `attempt_id` went back to the checkpoint of `step` that the attempt `base_attempt_id` had saved.
 
     launched_with: Only for `perdure rollback`: the job's `ckpt_step` and `rollback_id`, which count as carried out.
+    is_frameworks: The framework has written that checkpoint. `base_attempt_id` is then the last attempt whose
+        checkpoints in `save` precede it, or 0.
     skip_ranges: Only while it is pending: the training's ranges once it has taken effect. Empty if they stay the same.
     """
 
@@ -81,6 +83,7 @@ class Rollback(msgspec.Struct, frozen=True, omit_defaults=True):
     attempt_id: int = msgspec.field(name="epoch")
     rollback_id: int | None = None
     launched_with: tuple[int | None, int | None] | None = None
+    is_frameworks: bool = False
     skip_ranges: tuple[SkipRange, ...] = ()
 
     def abandons(self, step: int, attempt_id: int, function: int = 0) -> bool:

@@ -8,6 +8,11 @@ from collections.abc import Iterable
 
 from ..storage.location import Location, storage
 
+ABANDONED = "ABANDONED"
+"""The mark of a checkpoint that Megatron has written on a branch which `perdure rollback` has left.
+
+It contains the last step that this branch shares with the training.
+"""
 BAD = "BAD"
 CERTIFIED = "CERTIFIED"
 """The mark of a certified checkpoint."""

@@ -63,10 +63,13 @@ class AfterStep:
         if self.progress.finish_step(step, partial(self._save_for_tentative_stop, step, loop)):
             framework.signal_exit(patches)
 
-        # 3. Megatron's options get the values that an operator has changed with `perdure set`.
+        # 3. Megatron's options get the values that an operator has changed with `perdure set`, and its directory
+        #    records a rollback that has become final.
         settings = self.progress.round.settings
         adopt_changes(self._adopted, settings, framework.config.checkpoint)
         self._adopted = settings
+        if checkpoints is not None:
+            checkpoints.saves.record_final_rollback()
 
         # 4. Megatron saves if one of its intervals is due or if it exits. Its `save_checkpoint` leads to
         #    `PerdureWriter.save`, or else to `MegatronSaves.save_durably`.

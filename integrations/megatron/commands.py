@@ -8,6 +8,7 @@ from collections.abc import Iterable, Mapping
 
 from ...protocol.control.script_requests import UNMOVABLE_SAVE_FIX
 from ...worker_runtime import Round
+from ...worker_runtime.training.boundary.files import is_url
 from ...worker_runtime.training.job_requests import limit_commands
 from .protocols import CheckpointOptions
 
@@ -39,6 +40,10 @@ def declare_limits(
     own = {"save": f"Megatron reads and writes that directory by itself: {UNMOVABLE_SAVE_FIX}"}
     if saves_itself:
         own["rollback"] = f"Megatron writes and loads this job's checkpoints by itself: {OWN_ROLLBACK}"
+    if is_url(checkpoint.save):
+        why = f"perdure cannot mark the checkpoints in {checkpoint.save}"
+        own["keep"] = f"{why}: leave --keep out, and copy the checkpoint"
+        own["rollback"] = f"{why}: {OWN_ROLLBACK}"
     if interval := getattr(checkpoint, "save_retain_interval", None):
         why = f"Megatron ties it to save_retain_interval = {interval}: stop the job, and change the script's options"
         own |= dict.fromkeys(("save_interval", "most_recent_k"), why)

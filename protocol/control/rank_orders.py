@@ -20,6 +20,7 @@ class StepQuestion(msgspec.Struct, frozen=True, omit_defaults=True):
     is_own: The job has used `directory` before, so it need not be free of checkpoints.
     verifies: If set, the ranks keep training, and only verify this checkpoint. Its `directory` is always named.
     after_step: If set, the ranks keep training, and answer once they have finished a later step.
+    is_frameworks: The framework has written the checkpoint to verify, and finds it by the step alone.
     """
 
     number: int
@@ -28,6 +29,7 @@ class StepQuestion(msgspec.Struct, frozen=True, omit_defaults=True):
     is_own: bool = False
     verifies: Resume | None = None
     after_step: int | None = None
+    is_frameworks: bool = False
 
     @property
     def holds_ranks(self) -> bool:
@@ -56,12 +58,30 @@ class StepOrder(msgspec.Struct, frozen=True, omit_defaults=True):
     number: That of the question which has determined the step.
     saves: Save a checkpoint of that step to the durable tier.
     values: The new values of settings in `AT_ONE_STEP`.
+    keeps: If the framework writes that checkpoint, mark it as exempt from retention.
     """
 
     number: int
     step: int
     saves: bool = False
     values: dict[str, Value] = {}
+    keeps: bool = False
+
+
+class RollbackOrder(msgspec.Struct, frozen=True, omit_defaults=True):
+    """What `perdure rollback` needs of a framework that writes and chooses the durable checkpoints itself.
+
+    spared: The steps that its retention must leave, because a rollback may go back to them.
+    base: The step to resume from instead of its newest, until its directory records that rollback.
+    is_final: The rollback to `base` can no longer be undone, so the directory may record it.
+    """
+
+    spared: tuple[int, ...] = ()
+    base: int | None = None
+    is_final: bool = False
+
+
+NO_ROLLBACK = RollbackOrder()
 
 
 class SpeedReport(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -94,3 +114,4 @@ class RankOrders(msgspec.Struct, frozen=True, tag="rank_orders", omit_defaults=T
     order: StepOrder | None = None
     speeds: SpeedReport | None = None
     accepts_resume: bool = False
+    rollback: RollbackOrder = NO_ROLLBACK

@@ -123,6 +123,8 @@ class FrameworkCheckpoint(msgspec.Struct, frozen=True, tag="framework_checkpoint
     """With `lacks_state`: no step is left to train, so the checkpoint stores the job's work all the same."""
     directories: tuple[str, ...] = ()
     """Where the framework looks for its checkpoints, if perdure can list all of them."""
+    is_kept: bool = False
+    """It is exempt from retention, as a `StepOrder` has asked."""
 
 
 class FrameworkSave(msgspec.Struct, frozen=True, tag="framework_save"):

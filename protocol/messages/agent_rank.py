@@ -298,6 +298,8 @@ class Enter(msgspec.Struct, frozen=True, tag="enter", omit_defaults=True):
     """The optional parts that were switched off before this round."""
     skips: tuple[Skip, ...] = ()
     """The steps that Megatron skips."""
+    rollback_base: int | None = None
+    """See `RollbackOrder.base`."""
 
     @property
     def original_attempt_id(self) -> int:

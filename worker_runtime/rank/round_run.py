@@ -288,7 +288,13 @@ class RoundRun:
         self._parts = RoundHandler(enter.rank, self.call, runtime.faults, link.send, runtime.pinged_step)
         self.stop_orders = StopOrders(self.call, runtime.stop_signal, runtime.checkpoints, link.send)
         self.orders = StepOrders(
-            self.call, enter.settings, enter.rank, link.send, runtime.pinged_step, partial(verify_share, enter)
+            self.call,
+            enter.settings,
+            enter.rank,
+            link.send,
+            runtime.pinged_step,
+            partial(verify_share, enter),
+            rollback_base=enter.rollback_base,
         )
 
         self.rescuing = Rescuing(

@@ -170,11 +170,13 @@ def report_checkpoint(step: int, *, seconds: float | None = None, nbytes: int = 
     _send_if_supervised(FrameworkCheckpoint(index(step), _round(), index(nbytes), duration))
 
 
-def report_checkpoint_in(directories: list[str], step: int, *, seconds: float | None = None, nbytes: int = 0) -> None:
+def report_checkpoint_in(
+    directories: list[str], step: int, *, seconds: float | None = None, nbytes: int = 0, is_kept: bool = False
+) -> None:
     """Like `report_checkpoint`, for a framework that resumes from `directories`, which a requeue must then find."""
     has_url = any("://" in directory for directory in directories)  # perdure may not support it
     paths = () if has_url else tuple(map(os.path.abspath, directories))
-    _send_if_supervised(FrameworkCheckpoint(step, _round(), nbytes, seconds, directories=paths))
+    _send_if_supervised(FrameworkCheckpoint(step, _round(), nbytes, seconds, directories=paths, is_kept=is_kept))
 
 
 def report_added_checkpoint(step: int, path: str, *, seconds: float, nbytes: int) -> None:
@@ -182,9 +184,10 @@ def report_added_checkpoint(step: int, path: str, *, seconds: float, nbytes: int
     _send_if_supervised(FrameworkCheckpoint(step, _round(), nbytes, seconds, free_space(path)))
 
 
-def report_partial_checkpoint(step: int, *, seconds: float, nbytes: int, is_last: bool) -> None:
+def report_partial_checkpoint(step: int, *, seconds: float, nbytes: int, is_last: bool, is_kept: bool) -> None:
     """Like `report_checkpoint`, for one that lacks a part of the state. is_last: no step is left to train."""
-    _send_if_supervised(FrameworkCheckpoint(step, _round(), nbytes, seconds, lacks_state=True, is_last=is_last))
+    report = FrameworkCheckpoint(step, _round(), nbytes, seconds, lacks_state=True, is_last=is_last, is_kept=is_kept)
+    _send_if_supervised(report)
 
 
 def report_unfinished_checkpoint(step: int) -> None:

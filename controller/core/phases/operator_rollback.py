@@ -15,6 +15,9 @@ Rules:
 7. The command succeeds once a later attempt would follow the rollback: a scan has found the record in the home. Later
    attempts may reach neither a former directory nor the local tier, so a rollback to a checkpoint there takes effect
    only once a new checkpoint is stored.
+8. If Megatron writes the durable checkpoints, the ledger lacks them. The ranks then find the checkpoint by its step, as
+   a `RollbackOrder` tells them, and record the rollback in Megatron's directory once it has taken effect. The
+   training's record, if there is one, abandons the standby and local checkpoints.
 """
 
 from msgspec.structs import replace
@@ -29,6 +32,7 @@ from ..policies.nodes import move_conditions
 from ..saves import retention
 from ..saves.after_fault import carried_writes
 from ..saves.resume import rollback
+from ..saves.tiers import untracked
 from ..saves.trust import quarantine
 from ..state import wording
 from ..state.blame import RootCause
@@ -38,6 +42,7 @@ from ..state.phase import ENDING, IN_THE_FUNCTION, JobPhase, Timer
 from ..state.roster import is_inside
 from ..state.saves import CheckpointRecord, Suspicions, age_of
 from ..state.script_errors import cannot_restore
+from ..state.training import FrameworkRollback
 from . import planned_restart, planning, requested_steps
 
 SLOWEST_READ = 10_000_000
@@ -69,26 +74,33 @@ def _leave_queue(job: JobState, pending: PendingRequest) -> bool:
     if job.saves.moves.home:
         fix = f"run {job.recommended('checkpoint')} first, or change save back"
         return job.conclude(pending, f"{job.settings.save} has no checkpoint yet, and cannot record a rollback: {fix}")
-    usable = rollback.usable_checkpoints(job)
-    same_step = [record for record in usable if record.step == step]
-    if not same_step:
-        return _search(job, pending, usable)
-    # Several branches may have this step. Prefer the current branch, and then the newest checkpoint.
-    base = max(same_step, key=lambda record: (not job.training.abandons(record), record.age)).save
-    if _is_unloadable(job, base):
-        why = "that checkpoint has other load options or another layout, or the framework has written a later one"
-        fix = "stop the job, and start it with the framework's own option for the checkpoint"
-        return job.conclude(pending, f"the trainer would not resume from step {step}, because {why}: {fix}")
-    if pending.verified != base:
-        return _have_verified(job, pending, job.saves.records[base])
+    record = None
+    if not untracked.is_default(job):
+        usable = rollback.usable_checkpoints(job)
+        same_step = [record for record in usable if record.step == step]
+        if not same_step:
+            return _search(job, pending, usable)
+        # Several branches may have this step. Prefer the current branch, and then the newest checkpoint.
+        record = max(same_step, key=lambda record: (not job.training.abandons(record), record.age))
+        if _is_unloadable(job, record.save):
+            why = "that checkpoint has other load options or another layout, or the framework has written a later one"
+            fix = "stop the job, and start it with the framework's own option for the checkpoint"
+            return job.conclude(pending, f"the trainer would not resume from step {step}, because {why}: {fix}")
+    if pending.verified != _base_id(step, record):
+        return _have_verified(job, pending, record)
     if _must_save_first(job, pending):
         pending.save_attempts += 1
         requested_steps.ask(job, pending)
         return True
     job.stop.planned = pending.title
     planned_restart.leave_round(job)
-    _roll_back(job, pending, base)
+    _roll_back(job, pending, record)
     return True
+
+
+def _base_id(step: int, base: CheckpointRecord | None) -> SaveId:
+    """Identify the rollback's checkpoint. Here and below, `base` is None for one that the framework has written."""
+    return SaveId(step, 0, 0) if base is None else base.save
 
 
 def _must_save_first(job: JobState, pending: PendingRequest) -> bool:
@@ -114,19 +126,26 @@ def _obstacle(job: JobState, pending: PendingRequest) -> str:
     return job.stop.planned
 
 
-def _have_verified(job: JobState, pending: PendingRequest, base: CheckpointRecord) -> bool:
-    directory = job.former_directory(base.save) or job.settings.save or ""
-    is_local = base.local_is_good(job.daemons.reachable())
-    checkpoint = Resume(base.save, base.world_size, durable=base.durable_is_good, local=is_local, directory=directory)
-    requested_steps.put_question(job, StepQuestion(0, verifies=checkpoint))
+def _have_verified(job: JobState, pending: PendingRequest, base: CheckpointRecord | None) -> bool:
+    if base is None:
+        checkpoint = Resume(_base_id(pending.request.step, base), job.round.size, durable=True)
+        pending.spares_base = True
+    else:
+        directory = job.former_directory(base.save) or job.settings.save or ""
+        local = base.local_is_good(job.daemons.reachable())
+        checkpoint = Resume(base.save, base.world_size, durable=base.durable_is_good, local=local, directory=directory)
+    requested_steps.put_question(job, StepQuestion(0, verifies=checkpoint, is_frameworks=base is None))
     pending.move_to(RequestPhase.CHECKING)
     pending.wait(job.now, _read_limit_s(job, base))
     return True
 
 
-def _read_limit_s(job: JobState, base: CheckpointRecord) -> float:
+def _read_limit_s(job: JobState, base: CheckpointRecord | None) -> float:
     """Return how long the ranks may take to read the checkpoint."""
-    rank_bytes = max(base.durable.nbytes, base.local.nbytes) // min(job.round.size, base.world_size)
+    if base is None:
+        rank_bytes = job.script.framework_nbytes // job.round.size
+    else:
+        rank_bytes = max(base.durable.nbytes, base.local.nbytes) // min(job.round.size, base.world_size)
     return job.settings.save_timeout + rank_bytes // SLOWEST_READ
 
 
@@ -146,9 +165,9 @@ def _refusal(job: JobState, step: int) -> str:
     fix = "stop the job, and start it with the script's own option for the checkpoint"
     if job.round.is_unmodified_script or script.own_saves_round >= 0:
         return f"the trainer resumes from checkpoints that it writes by itself: {fix}"
-    if script.framework_step > step:
+    if script.framework_step > step and not untracked.is_default(job):
         return f"the framework would load its own checkpoint of step {script.framework_step}, not step {step}: {fix}"
-    if job.training.record is None:
+    if job.training.record is None and not untracked.is_default(job):
         return "the job has no checkpoint directory, so there is nothing to roll back to"
     if job.completed:
         return "only the script's first resilient function can be rolled back, and that has completed"
@@ -186,34 +205,54 @@ def _search(job: JobState, pending: PendingRequest, usable: list[CheckpointRecor
     return job.conclude(pending, f"no usable checkpoint of step {wanted}; {others}; see {command}")
 
 
-def _roll_back(job: JobState, pending: PendingRequest, base: SaveId) -> None:
+def _roll_back(job: JobState, pending: PendingRequest, base: CheckpointRecord | None) -> None:
+    step = pending.request.step
+    training = job.training
     next_round = job.round.index + 1
     carried_writes.give_up_all(job, "")
-    is_in_home = job.saves.records[base].durable_is_good and not job.former_directory(base)
-    read_s = _read_limit_s(job, job.saves.records[base])
-    pending.needs_checkpoint = not is_in_home
-    _renew_attempt_id(job, base)
-    _forget_abandoned_steps(job, base.step)
-    job.budget.go_back(base.step, next_round)
+    read_s = _read_limit_s(job, base)
+    training.before_rollback = (training.record and training.record.pending, training.rollbacks, job.saves.suspicions)
+    training.first_round = next_round
+    if base is None:
+        _leave_frameworks_branch(job, step)
+    else:
+        pending.needs_checkpoint = not base.durable_is_good or bool(job.former_directory(base.save))
+        training.framework_rollback = None
+        _renew_attempt_id(job, step, base.save.attempt_id, is_frameworks=False)
+    _forget_abandoned_steps(job, step)
+    job.budget.go_back(step, next_round)
     job.retries.go_back()
-    pending.first_save = SaveId(base.step, job.attempt_id, next_round)
+    pending.first_save = SaveId(step, job.attempt_id, next_round)
     pending.move_to(RequestPhase.RESTARTING)
     pending.wait(job.now, job.settings.barrier_timeout + job.settings.startup_timeout + read_s)
-    job.log(RollbackEvent(f"{pending.title}: abandoning all steps after step {base.step}", step=base.step))
+    job.log(RollbackEvent(f"{pending.title}: abandoning all steps after step {step}", step=step))
     job.touch_all()
 
 
-def _renew_attempt_id(job: JobState, base: SaveId) -> None:
-    """Continue the attempt with a new ID, and add the pending rollback to `base` to the training's record."""
+def _leave_frameworks_branch(job: JobState, step: int) -> None:
+    training = job.training
+    script = job.script
+    training.framework_rollback = FrameworkRollback(
+        step, training.first_round, script.framework_step, replaces=training.unrecorded_rollback
+    )
+    script.framework_function = 0
+    script.framework_step = step
+    if training.record is None:  # the job has no checkpoints of perdure
+        return
+    # No standby or local checkpoint stays, because even a lower step may be on another branch than the base.
+    tracked = [record for record in job.saves.records.values() if not record.is_untracked and record.step < step]
+    base_attempt_id = max((record.save.attempt_id for record in tracked if not training.abandons(record)), default=0)
+    _renew_attempt_id(job, step, base_attempt_id, is_frameworks=True)
+
+
+def _renew_attempt_id(job: JobState, step: int, base_attempt_id: int, *, is_frameworks: bool) -> None:
+    """Continue the attempt with a new ID, and add the pending rollback to the training's record."""
     training = job.training
     assert training.record is not None, "`_refusal` rejects a rollback of a job without a training record"
-    training.before_rollback = (training.record.pending, training.rollbacks, job.saves.suspicions)
     training.first_attempt_id = training.first_attempt_id or job.attempt_id
-    training.first_round = job.round.index + 1
     job.attempt_id = new_attempt_id(training.record.id, int(job.began_wall + job.now - job.began), job.attempt_id)
-    made = Rollback(
-        base.step, base.attempt_id, job.attempt_id, launched_with=(job.settings.ckpt_step, job.settings.rollback_id)
-    )
+    launched_with = (job.settings.ckpt_step, job.settings.rollback_id)
+    made = Rollback(step, base_attempt_id, job.attempt_id, launched_with=launched_with, is_frameworks=is_frameworks)
     training.record = replace(
         training.record, attempt_ids=(*training.record.attempt_ids, job.attempt_id), revision=0, pending=made
     )
@@ -263,6 +302,9 @@ def _has_trained(job: JobState) -> bool:
     """Whether the ranks have finished a step since the rollback, or have completed the training function."""
     if job.completed or any(record.ours and record.was_saved for record in job.saves.records.values()):
         return True
+    frameworks = job.training.framework_rollback
+    if frameworks is not None and frameworks.is_recorded:  # the ranks have saved a step
+        return True
     question = job.round.orders.question
     if question is None or job.phase not in IN_THE_FUNCTION or job.round.faults.reports:
         return False
@@ -272,20 +314,24 @@ def _has_trained(job: JobState) -> bool:
 def _take_effect(job: JobState, pending: PendingRequest) -> None:
     round = job.round
     record = job.training.record
-    assert record is not None, "`_renew_attempt_id` has added the rollback to the training record"
     done = f"the steps after {pending.request.step} are abandoned"
     plan = round.resumes_from
-    if plan is None or plan.resume.step < pending.request.step:
+    if job.training.framework_rollback is not None:  # its ranks fail unless they can resume from that step
+        resumed = f"resumes from step {pending.request.step}"
+    elif plan is not None and plan.resume.step >= pending.request.step:
+        resumed = plan.text
+    else:
         job.conclude(pending, f"{done}, but round {round.index} has not resumed from that step")
         return
     present = "the step that the job had reached could not be saved"
     if pending.present_step is not None:
         present = f"step {pending.present_step} is saved, and exempt from most_recent_k"
-    pending.note_applied(f"{done}, and round {round.index} {plan.text}; {present}")
+    pending.note_applied(f"{done}, and round {round.index} {resumed}; {present}")
     if pending.needs_checkpoint:
         pending.move_to(RequestPhase.QUEUED)
     else:
-        job.training.revise(rollback.take_effect(record))
+        if record is not None:
+            job.training.revise(rollback.take_effect(record))
         pending.move_to(RequestPhase.RECORDING)
     pending.wait(job.now, job.settings.save_timeout)
     pending.scan = None
@@ -296,7 +342,13 @@ def undo_if_to_blame(job: JobState, blame: RootCause) -> bool:
     """Undo a tentative rollback if its checkpoint may have caused the round's failure. Return whether it is undone."""
     pending = job.operator.tentative_rollback
     cause = blame.cause.fault
-    if pending is None or _has_trained(job) or not (cannot_restore(cause) or quarantine.is_suspect(job, cause)):
+    if pending is None or _has_trained(job):
+        return False
+    if job.training.framework_rollback is None:
+        is_suspect = quarantine.is_suspect(job, cause)
+    else:  # the job does not see when the framework begins to read
+        is_suspect = cause.entered and quarantine.may_come_from_state(cause)
+    if not is_suspect and not cannot_restore(cause):
         return False
     failure = wording.root_cause(blame)
     return rollback.undo(job, pending, f"the round that resumed from step {pending.request.step} has failed: {failure}")
@@ -305,13 +357,17 @@ def undo_if_to_blame(job: JobState, blame: RootCause) -> bool:
 def _confirm_record(job: JobState, pending: PendingRequest) -> bool:
     """Conclude the rollback once a scan has shown whether a later attempt would follow it."""
     has_ended = job.phase is JobPhase.ENDED
-    if _is_scanning(job, pending) and job.now < pending.until and not has_ended:
+    awaits_ranks = job.training.unrecorded_rollback is not None
+    if (awaits_ranks or _is_scanning(job, pending)) and job.now < pending.until and not has_ended:
         return False
     has_committed = any(record.ours and record.durable_is_good for record in job.saves.records.values())
-    if has_committed or job.training.stored_attempt_id == job.attempt_id:
+    is_only_frameworks = job.training.framework_rollback is not None and job.settings.save is None
+    if not awaits_ranks and (has_committed or is_only_frameworks or job.training.stored_attempt_id == job.attempt_id):
         return job.conclude(pending, text=pending.changes)
     if has_ended:
         why = "the job has ended meanwhile"
+    elif awaits_ranks:
+        why = f"the ranks have not recorded that in the framework's directory within {pending.limit_s:g} s"
     elif job.operator.search is None:
         why = f"{job.settings.save} has not stored the rollback"
     else:

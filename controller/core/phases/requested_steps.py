@@ -20,6 +20,7 @@ from ..policies.moves.plans import why_over
 from ..policies.nodes import move_conditions
 from ..policies.requests import directory_move, operator_settings
 from ..saves import retention
+from ..saves.tiers import untracked
 from ..saves.tracking import outcomes, progress
 from ..state import wording
 from ..state.job_state import JobState
@@ -214,7 +215,7 @@ def _order(job: JobState, pending: PendingRequest, question: StepQuestion, answe
     if values:
         pending.note_applied(_change(job, pending))
     saves = not is_set or SAVE in request.values
-    job.round.orders.order = StepOrder(question.number, first.step, saves, values)
+    job.round.orders.order = StepOrder(question.number, first.step, saves, values, keeps=pending.keeps)
     if not saves:
         return job.conclude(pending, text=f"{pending.changes}, from step {first.step} on")
     if ignores_due:
@@ -310,12 +311,18 @@ def _conclude_stored(job: JobState, pending: PendingRequest, save: SaveId) -> bo
     request = pending.request
     if SAVE in request.values and job.saves.moves.home:
         return False
-    if pending.keeps and record is None:
+    if pending.keeps and untracked.is_default(job):
+        if pending.kept is None:
+            why = (
+                f"the framework has saved step {save.step} instead of the requested one, and has not marked it as kept"
+            )
+            return _fail(job, pending, f"{why}; try again")
+    elif pending.keeps and record is None:
         if _is_being_saved(job, save):
             return False
         fix = "so --keep has no effect on it: copy the checkpoint"
         return job.conclude(pending, f"the framework has saved step {save.step}, {fix}")
-    if pending.keeps and not (record and record.is_kept and record.durable_is_good):
+    elif pending.keeps and not (record and record.is_kept and record.durable_is_good):
         return False
     if pending.saves_present:
         pending.present_step = save.step
@@ -345,7 +352,8 @@ def _fail(job: JobState, pending: PendingRequest, why: str) -> bool:
     if pending.is_applied and pending.request.action is Action.ROLLBACK:
         why = f"{pending.changes}, but {why}. Until a checkpoint is committed, a requeue would undo the rollback"
     elif pending.saves_present and pending.phase is RequestPhase.SAVING:
-        fix = f"to go back without it, stop the job, and start it with --ckpt-step {pending.request.step}"
+        option = "the script's own option for step" if untracked.is_default(job) else "--ckpt-step"
+        fix = f"to go back without it, stop the job, and start it with {option} {pending.request.step}"
         why = f"the job has not gone back, because it cannot save the present step first: {why}; {fix}"
     elif pending.is_applied and (home := job.saves.moves.home):
         why = f"{pending.changes}, but {why}. Until a checkpoint is committed there, a requeue would resume from {home}"

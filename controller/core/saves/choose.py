@@ -149,6 +149,8 @@ def _lost_branch(job: JobState) -> str | None:
     """Explain why a training that was rolled back must not start from step 0, or return None."""
     if not job.training.rollbacks or job.completed or job.settings.on_partial_checkpoint == "start_over":
         return None
+    if job.training.rollbacks[-1].is_frameworks:  # the ranks find the checkpoints of that branch
+        return None
     text = f"the training was rolled back to step {job.training.rollbacks[-1].step}"
     fix = "select an abandoned step with ckpt_step, or start over with another directory"
     return f"{text}, and no checkpoint of the remaining branch is reachable; bring back the nodes that have one, {fix}"

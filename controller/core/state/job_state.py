@@ -737,6 +737,8 @@ class JobState(msgspec.Struct):
         if operator.search is not None and operator.search[0] == pending.scan:
             operator.search = None
             self.touch_all()
+        if pending.spares_base:
+            self.touch_all()
         if error:
             line = f"{pending.title} failed: {error}"
             level = "warning"

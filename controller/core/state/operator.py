@@ -75,6 +75,8 @@ class PendingRequest:
     """While SAVING, the earliest checkpoint that fulfils it. While RESTARTING, the step and round that follow it."""
     verified: SaveId | None = None
     """The checkpoint of a rollback, once the ranks have found it intact."""
+    spares_base: bool = False
+    """Whether the ranks have been told to spare the rollback's checkpoint, which the framework has written."""
     needs_checkpoint: bool = False
     """Whether later attempts follow a rollback only once a new checkpoint is committed."""
     kept: SaveId | None = None

@@ -56,6 +56,8 @@ class ScriptState(msgspec.Struct):
     """The step of the durable checkpoint that the script's framework has last committed or loaded by itself."""
     framework_function: int = -1
     """The index of the resilient function that `framework_step` belongs to."""
+    framework_nbytes: int = 0
+    """The size of the latest checkpoint that the framework has committed, or 0."""
     framework_size: int = 0
     """The world size of the latest round in which the framework has committed a checkpoint, or 0."""
     pending_save: FrameworkSave | None = None

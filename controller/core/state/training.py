@@ -46,6 +46,21 @@ class Losses(msgspec.Struct):
     """A durable checkpoint whose deletion waits for a loss, and the newer checkpoint that this loss must follow."""
 
 
+class FrameworkRollback(msgspec.Struct):
+    """From `round` on, the job has gone back to the checkpoint of `step` that the framework has written itself.
+
+    former_step: That of the framework's newest checkpoint until then, or -1.
+    is_recorded: The framework's directory has the rollback, so the framework follows it by itself.
+    replaces: An earlier rollback that the directory does not have yet, for the case that this one is undone.
+    """
+
+    step: int
+    round: int
+    former_step: int
+    is_recorded: bool = False
+    replaces: "FrameworkRollback | None" = None
+
+
 class TrainingState(msgspec.Struct):
     """The job's training, and the evidence from which it is identified before the first round."""
 
@@ -59,6 +74,8 @@ class TrainingState(msgspec.Struct):
     """The rollbacks that apply to this attempt, including its own from the first round on."""
     before_rollback: tuple[Rollback | None, tuple[Rollback, ...], Suspicions] | None = None
     """The record's `pending`, `rollbacks` and `Saves.suspicions`, before the latest `perdure rollback`."""
+    framework_rollback: FrameworkRollback | None = None
+    """The attempt's latest rollback, if it has gone back to one of the framework's own checkpoints."""
     is_rollback_done: bool = False
     """Whether an earlier job has carried out the rollback that `ckpt_step` asks for."""
     first_attempt_id: int = 0
@@ -103,6 +120,14 @@ class TrainingState(msgspec.Struct):
         self.skips = skips
         if self.record is not None:
             self.revise(self.record, skips=skips)
+
+    @property
+    def unrecorded_rollback(self) -> FrameworkRollback | None:
+        """`framework_rollback`, as long as the ranks must be told to follow it."""
+        rollback = self.framework_rollback
+        if rollback is None or rollback.is_recorded:
+            return None
+        return rollback
 
     @property
     def repeating(self) -> tuple[int, ...]:

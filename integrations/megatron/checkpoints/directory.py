@@ -7,8 +7,9 @@ import hashlib
 import io
 import os
 import shutil
+from collections.abc import Iterable
 from contextlib import suppress
-from itertools import filterfalse
+from itertools import count, filterfalse
 from pathlib import Path
 
 import torch
@@ -16,7 +17,7 @@ import torch
 from ....checkpoint_io.directory.catalog import inspect_committed
 from ....checkpoint_io.directory.verify import verify_shard
 from ....checkpoint_io.format.extra_files import TRAIN_STATE, TRAIN_STATE_TRACKER
-from ....checkpoint_io.format.marks import KEEP, judgements_among
+from ....checkpoint_io.format.marks import ABANDONED, KEEP, judgements_among
 from ....checkpoint_io.format.names import (
     BUNDLE,
     DCP_METADATA,
@@ -152,6 +153,11 @@ def point_trackers(root: Path, step: int) -> None:
     sync_directory(root)
 
 
+def remove_trackers(root: Path, suffix: str = "") -> None:
+    for name in (TRACKER, TRAIN_STATE_TRACKER):
+        (root / (name + suffix)).unlink(missing_ok=True)
+
+
 def is_perdures(checkpoint: Path) -> bool:
     """Whether perdure's writer has saved the checkpoint. Each round runs `remove_stale_files` before it asks."""
     return (checkpoint / MANIFEST).exists()
@@ -183,6 +189,11 @@ def is_complete(checkpoint: Path) -> bool:
 def is_kept(checkpoint: Path) -> bool:
     """Whether retention spares the checkpoint: after `perdure checkpoint --keep`, or in place of a retained step."""
     return (checkpoint / KEEP).exists()
+
+
+def is_abandoned(checkpoint: Path) -> bool:
+    """Whether `perdure rollback` has left the checkpoint's branch. One that the tracker files name is used anyway."""
+    return (checkpoint / ABANDONED).exists()
 
 
 def read_origin(checkpoint: Path) -> Origin | None:
@@ -299,25 +310,31 @@ def remove_stale_files(root: Path) -> list[Path]:
 def beyond_most_recent(root: Path, newest: int, keep: int, every: int = 1) -> list[Path]:
     """Return the checkpoints that are older than the newest `keep` complete ones up to the step `newest`.
 
-    Kept checkpoints are neither returned nor counted.
+    Kept checkpoints are neither returned nor counted, and abandoned ones are not counted.
 
     every: `save_interval`. perdure's earlier checkpoints of other steps may be rescues, which do not count.
     """
-    paths = {step: root / committed_name(step) for step in steps_in(root)}
-    paths = {step: path for step, path in paths.items() if not is_kept(path)}
+    counted = counted_steps(root, newest, every)
+    if not 0 < keep <= len(counted):
+        return []
+    older = [root / committed_name(step) for step in steps_in(root) if step < counted[keep - 1]]
+    return list(filterfalse(is_kept, older))
+
+
+def counted_steps(root: Path, newest: int, every: int = 1) -> list[int]:
+    """Return the steps that count towards `most_recent_k`, highest first; see `beyond_most_recent`."""
     counted: list[int] = []
-    for step, path in paths.items():
-        if step > newest or not is_complete(path):
+    for step in steps_in(root):
+        path = root / committed_name(step)
+        if step > newest or not is_complete(path) or is_kept(path) or is_abandoned(path):
             continue
         may_be_rescue = step != newest and step % every != 0 and is_perdures(path)
         if not may_be_rescue:
             counted.append(step)
-    if not 0 < keep <= len(counted):
-        return []
-    return [path for step, path in paths.items() if step < counted[keep - 1]]
+    return counted
 
 
-def delete_checkpoints(checkpoints: list[Path]) -> None:
+def delete_checkpoints(checkpoints: Iterable[Path]) -> None:
     """Delete checkpoints. Like Megatron, leave those that are symbolic links. One that must stay gets a warning."""
     for checkpoint in filterfalse(os.path.islink, checkpoints):
         try:
@@ -336,7 +353,11 @@ def megatrons_steps_after(root: Path, step: int) -> list[int]:
 
 def set_aside(root: Path, step: int) -> Path:
     """Move a checkpoint that Megatron would overwrite into a subdirectory, and return its new path."""
-    target = root / SUPERSEDED / committed_name(step)
+    checkpoint = root / committed_name(step)
+    target = root / SUPERSEDED / checkpoint.name
     target.parent.mkdir(exist_ok=True)
+    if is_kept(target):
+        names = (f"kept{number}_{checkpoint.name}" for number in count(1))
+        target.rename(next(filterfalse(os.path.lexists, map(target.with_name, names))))
     remove(target)
-    return (root / target.name).rename(target)
+    return checkpoint.rename(target)

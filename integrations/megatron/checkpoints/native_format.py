@@ -2,7 +2,7 @@
 
 Both write the directories `iter_N`, and commit one by naming its step in a *tracker file* beside them. Higher steps are
 unfinished or abandoned. So each directory that Megatron saves to offers one candidate: its newest intact checkpoint up
-to the tracked step.
+to the tracked step that no rollback has abandoned.
 """
 
 from collections.abc import Callable, Mapping
@@ -24,6 +24,7 @@ from .directory import (
     LOAD_FAILED,
     content_damage,
     has_unlisted_files,
+    is_abandoned,
     is_perdures,
     point_trackers,
     read_origin,
@@ -47,19 +48,29 @@ class MegatronFormat(NativeCheckpointFormat[ResumeCandidate]):
         config: Megatron's `CheckpointConfig`.
         current: The origin of this round's checkpoints.
         restores: perdure can restore the controller's choice, so Megatron need not read any of perdure's checkpoints.
+        base: The only step to offer, because the tracker files do not have the rollback to it yet.
 
     Attributes:
         intact: On rank 0, the newest intact checkpoint in each directory, as of the latest listing.
         damage: On rank 0, what is wrong with each damaged checkpoint, in the order of discovery.
     """
 
-    def __init__(self, round: Round, config: CheckpointOptions, current: Origin, *, restores: bool = False) -> None:
+    def __init__(
+        self,
+        round: Round,
+        config: CheckpointOptions,
+        current: Origin,
+        *,
+        restores: bool = False,
+        base: int | None = None,
+    ) -> None:
         self.intact: list[ResumeCandidate] = []
         self.damage: dict[Path, str] = {}
         self._round = round
         self._config = config
         self._current = current
         self._restores = restores
+        self._base = base
         self._damaged: list[Candidate[ResumeCandidate]] = []
 
     # ---- listing --------------------------------------------------------------------------------------------------
@@ -75,9 +86,7 @@ class MegatronFormat(NativeCheckpointFormat[ResumeCandidate]):
     def _newest_in(self, root: str) -> ResumeCandidate | None:
         resume = self._round.resume
         is_controlled = is_same_directory(root, self._round.settings.save)
-        tracked = tracked_step(Path(root))
-        steps = [step for step in steps_in(Path(root)) if 0 < step <= tracked]
-        for step in steps:
+        for step in self._offered_steps(root):
             checkpoint = ResumeCandidate(step, None, root)
             if is_controlled and is_perdures(checkpoint.path):
                 if resume is None or step > resume.step:
@@ -87,6 +96,13 @@ class MegatronFormat(NativeCheckpointFormat[ResumeCandidate]):
             if self._looks_intact(checkpoint):
                 return checkpoint.with_origin(read_origin(checkpoint.path))
         return None
+
+    def _offered_steps(self, root: str) -> list[int]:
+        if self._base is not None:
+            return [self._base] if root == str(self._config.save) else []
+        tracked = tracked_step(Path(root))
+        steps = [step for step in steps_in(Path(root)) if 0 < step <= tracked]
+        return [step for step in steps if step == tracked or not is_abandoned(Path(root, committed_name(step)))]
 
     def _looks_intact(self, checkpoint: ResumeCandidate) -> bool:
         if checkpoint.path in self.damage:

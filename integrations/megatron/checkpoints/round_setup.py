@@ -13,6 +13,7 @@ writer could serve. Without that writer, the standby checkpoints get the directo
 
 from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
 from typing import Any, ClassVar
 
 from ....protocol.control.script_requests import (
@@ -27,7 +28,13 @@ from ....protocol.patching.patches import Patches
 from ....worker_runtime import Round
 from ....worker_runtime.training.boundary.files import is_url
 from ....worker_runtime.training.finished_training import refuse_other_options
-from ....worker_runtime.training.runtime_notes import cycle_of, report_last_step, report_training_phase, risk_of
+from ....worker_runtime.training.runtime_notes import (
+    cycle_of,
+    orders_of,
+    report_last_step,
+    report_training_phase,
+    risk_of,
+)
 from ..commands import OWN_ROLLBACK, declare_limits
 from ..protocols import CheckpointOptions, TrainContext
 from ..settings import has_automatic_local_interval, warn_of_failing_resumes, warn_once
@@ -36,6 +43,7 @@ from .fp8_state import has_delayed_scaling, has_unloadable_experts
 from .framework import Framework
 from .job_save import jobs_path
 from .megatron_writer.guarded_saves import MegatronSaves
+from .megatron_writer.rollback import objection_to_base
 from .megatron_writer.whole_checkpoint import WholeCheckpoint, can_keep_whole
 from .origin import is_evaluation, omitted_state
 from .perdure_writer.writer import PerdureWriter, describe_delegation
@@ -228,6 +236,7 @@ class CallCheckpoints:
         continues = self._use_of_previous == CONTINUES_PREVIOUS
         load = CheckpointLoad(round, framework, origin, is_restart=is_restart, continues=continues)
         saves = MegatronSaves(round, framework, origin)
+        orders_of(round).verify_frameworks = partial(objection_to_base, round, checkpoint, origin)
         standbys = MegatronStandbys(round, framework, origin, saves.record, self._support)
         writer = None
         cause = self._why_no_writer(round, framework)
@@ -290,5 +299,8 @@ def _declare_limits(round: Round, framework: Framework, *, has_writer: bool, is_
         why = f"perdure cannot follow what {checkpoint.custom_manager_class} saves and deletes"
         refusals["checkpoint"] = f"{why}: use `perdure stop`, or change save_interval"
         refusals["most_recent_k"] = f"{why}: stop the job, and change the script's options"
+        refusals["rollback"] = f"{why}: {OWN_ROLLBACK}"
+    if is_evaluation(framework.config):
+        refusals["rollback"] = f"the job does not train: {OWN_ROLLBACK}"
     if not (has_writer and is_restart):
         declare_limits(round, checkpoint, refusals, saves_itself=not has_writer)

@@ -28,6 +28,8 @@ from perdure.integrations.megatron.checkpoints.megatron_writer import (
 from perdure.integrations.megatron.checkpoints.megatron_writer.save_workers import Death
 from perdure.integrations.megatron.checkpoints.origin import Origin
 from perdure.protocol.patching.patches import Patches
+from perdure.protocol.settings import Settings
+from perdure.worker_runtime.rank.commands.step_orders import StepOrders
 
 SHARD = "__0_0.distcp"
 FULL = os.strerror(errno.ENOSPC)
@@ -103,7 +105,8 @@ class Megatron:
         self.failures = []
         self.commits = []
         self.warnings = []
-        self.round = mock.MagicMock(rank=0)
+        self.orders = StepOrders(mock.MagicMock(index=0), Settings())
+        self.round = mock.MagicMock(rank=0, world_size=1, _orders=self.orders)
         self.origin = origin or Origin()
         self.saves = guarded_saves.MegatronSaves(self.round, self, self.origin)
         self.printed = []
@@ -199,6 +202,7 @@ class Megatron:
         """Megatron's loop, with what `after_step` adds for its saves."""
         self.poll()
         self.step += 1
+        self.saves.record_final_rollback()
         if self.step % self.options.save_interval == 0:
             self.save()
         if self.saves.record.take_retry(self.step):

@@ -56,6 +56,7 @@ def test_only_changed_settings_replace_megatrons():
     [
         ({}, set()),
         ({"save_retain_interval": 8}, {"save_interval", "most_recent_k"}),
+        ({"save": "msc://bucket/run"}, {"keep", "rollback"}),
         ({"save": None}, {"checkpoint", "rollback", *commands.LIVE_SETTINGS}),
     ],
 )

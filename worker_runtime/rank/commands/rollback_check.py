@@ -21,8 +21,13 @@ def verify_share(enter: Enter, checkpoint: Resume, is_wanted: Callable[[], bool]
 
     Once `is_wanted` is false, the reading ends and the result is meaningless.
     """
+    return problem_of(lambda: next(_problems_of_share(enter, checkpoint, is_wanted), None))
+
+
+def problem_of(verify: Callable[[], str | None]) -> str:
+    """Return what `verify` finds, or its failure to read, as the text of an answer. Empty if there is no problem."""
     try:
-        problem = next(_problems_of_share(enter, checkpoint, is_wanted), "")
+        problem = verify() or ""
     except (OSError, ValueError) as error:
         problem = str(error)
     return shortened(clean(problem), USER_TEXT_LIMIT)

@@ -20,11 +20,12 @@ from msgspec.structs import replace
 from ....protocol.checkpoints import Resume
 from ....protocol.config.changeable import AT_ONE_STEP
 from ....protocol.config.knobs import Value
-from ....protocol.control.rank_orders import RankOrders, SpeedReport, StepAnswer, StepOrder, StepQuestion
+from ....protocol.control.rank_orders import RankOrders, RollbackOrder, SpeedReport, StepAnswer, StepOrder, StepQuestion
 from ....protocol.host.background import start_thread
 from ....protocol.settings import SAVE, Settings
 from ..interrupts.interrupt import FunctionCall
 from .new_directory import check_directory
+from .rollback_check import problem_of
 
 PAUSE_S = 86_400.0
 """A rank's wait for an order is no hang. The controller limits it, and the agent does if there is no controller."""
@@ -39,6 +40,7 @@ class StepOrders:
     Args:
         pinged: Returns the last step that the rank has pinged.
         verify_share: Verifies the rank's part of a checkpoint, while that is wanted, and returns what is wrong with it.
+        rollback_base: `RollbackOrder.base` at the start of the round.
     """
 
     def __init__(
@@ -49,10 +51,17 @@ class StepOrders:
         send: Callable[[StepAnswer], None] = lambda answer: None,
         pinged: Callable[[], int] = lambda: -1,
         verify_share: Callable[[Resume, Callable[[], bool]], str] = lambda checkpoint, is_wanted: "",
+        *,
+        rollback_base: int | None = None,
     ) -> None:
         self.settings = settings
         """The job's settings, with the changes that have taken effect on this rank."""
         self.stop = call.stop
+        self.rollback_base = rollback_base
+        self.rollback = RollbackOrder()
+        """The controller's latest order, which the runtime thread replaces."""
+        self.verify_frameworks: Callable[[int], str | None] | None = None
+        """Set by an adapter: verifies the rank's part of the framework's own checkpoint of a step, in any thread."""
         self._call = call
         self._rank = rank
         self._send = send
@@ -75,6 +84,7 @@ class StepOrders:
         self._passed = -1
         self._requested = -1
         """The step of which an operator has asked for a checkpoint."""
+        self._keeps_requested = False
         self._speed_reports: deque[SpeedReport] = deque(maxlen=REPORTS_KEPT)
         self._last_report = 0
 
@@ -100,6 +110,7 @@ class StepOrders:
             order = self._orders.popleft()
             if order.saves:
                 self._requested = step
+                self._keeps_requested = order.keeps
             self._at_step = {**self._at_step, **order.values}
             self._update_settings()
         self._passed = step
@@ -108,11 +119,15 @@ class StepOrders:
         """Whether an operator has asked for a checkpoint of `step`, which the rank has reached."""
         return step >= 0 and step == self._requested
 
+    def is_kept(self, step: int) -> bool:
+        """Whether the requested checkpoint of `step` must be exempt from retention."""
+        return self.is_requested(step) and self._keeps_requested
+
     def postpone(self, step: int) -> None:
         """Move a requested checkpoint of `step` to the next step."""
         if self.is_requested(step):
             self._requested = -1
-            self._orders.appendleft(StepOrder(0, step + 1, saves=True))
+            self._orders.appendleft(StepOrder(0, step + 1, saves=True, keeps=self._keeps_requested))
 
     def directory_of(self, step: int) -> str | None:
         """Return the durable directory for the checkpoint of `step`, even if the rank has not reached that step."""
@@ -142,6 +157,7 @@ class StepOrders:
             return
         self._at_once = {name: value for name, value in orders.values.items() if name not in AT_ONE_STEP}
         self._update_settings()
+        self.rollback = orders.rollback
         if orders.speeds is not None and orders.speeds.number > self._last_report:
             self._last_report = orders.speeds.number
             self._speed_reports.append(orders.speeds)
@@ -175,6 +191,8 @@ class StepOrders:
         if question.after_step is not None:
             while is_open() and max(self._reached, self.stop.passed, self._pinged()) <= question.after_step:
                 sleep(POLL_S)
+        elif question.verifies is not None and question.is_frameworks:
+            answer = replace(answer, objection=self._verify_frameworks(question.verifies.step, is_open))
         elif question.verifies is not None:
             answer = replace(answer, objection=self._verify_share(question.verifies, is_open))
         else:
@@ -182,6 +200,13 @@ class StepOrders:
             answer = replace(answer, objection=objection, real_path=real_path)
         if is_open():
             self._send(answer)
+
+    def _verify_frameworks(self, step: int, is_open: Callable[[], bool]) -> str:
+        while is_open():
+            if self.verify_frameworks is not None:
+                return problem_of(partial(self.verify_frameworks, step))
+            sleep(POLL_S)  # the adapter has not begun the round yet
+        return ""
 
     def _is_open(self, question: StepQuestion) -> bool:
         """Whether the controller still waits for this rank's answer. Once false, it stays false."""

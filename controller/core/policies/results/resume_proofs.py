@@ -102,7 +102,10 @@ def _describe_lost_state(resume: RoundResume) -> str:
 def _follows_rollback(job: JobState) -> bool:
     """Whether the round resumes from the checkpoint to which a rollback has gone back."""
     save = job.round.resumed_save
-    return save is not None and any(save.attempt_id < rollback.attempt_id for rollback in job.training.rollbacks)
+    if save is None:
+        latest = job.training.framework_rollback
+        return latest is not None and latest.step == job.script.framework_step
+    return any(save.attempt_id < rollback.attempt_id for rollback in job.training.rollbacks)
 
 
 # ---- losses from a device that has failed since ---------------------------------------------------------------

@@ -13,6 +13,7 @@ from .....protocol.control.script_requests import (
 from .....protocol.host.text import size
 from .....protocol.log_events.checkpoints import CheckpointEvent, FrameworkCheckpointEvent
 from ...state.job_state import JobState
+from ...state.operator import RequestPhase
 from ...state.training import CommittedStep
 from ..tiers import disk_space, untracked
 from ..tracking import lead_time, outcomes, progress
@@ -55,6 +56,15 @@ def on_checkpoint(job: JobState, event: FrameworkCheckpoint) -> None:
     save = SaveId(event.step, job.attempt_id, event.round)
     script = job.script
     function = job.function_of(save)
+    if (rollback := job.training.unrecorded_rollback) is not None:
+        if event.round < rollback.round:  # a save of the abandoned branch has ended meanwhile
+            if not event.is_unfinished and not event.lacks_state:
+                rollback.former_step = event.step
+            return
+        if not event.is_unfinished:  # the ranks report no checkpoint before their directory has the rollback
+            rollback.is_recorded = True
+            rollback.replaces = None
+            job.touch_all()
     if event.is_unfinished:
         framework_failures.note_ended(job, event.step)
         job.saves.tallies[Tier.DURABLE].note(function, event.step, tried=True)
@@ -63,6 +73,9 @@ def on_checkpoint(job: JobState, event: FrameworkCheckpoint) -> None:
     if event.seconds is not None:
         framework_failures.note_committed(job, save)
         launches.note_saved(job)
+        script.framework_nbytes = event.nbytes
+        if event.is_kept:
+            _note_kept(job, save)
         job.saves.tallies[Tier.DURABLE].note(function, event.step, tried=True, saved=True)
         if event.lacks_state and not event.is_last:  # no round can resume from it, and a stop takes longer than it did
             _log_commit(job, save, event, event.seconds)
@@ -84,6 +97,14 @@ def on_checkpoint(job: JobState, event: FrameworkCheckpoint) -> None:
         job.log(FrameworkCheckpointEvent(text, step=event.step))
         return
     _log_commit(job, save, event, event.seconds)
+
+
+def _note_kept(job: JobState, save: SaveId) -> None:
+    for pending in job.operator.pending:
+        first = pending.first_save
+        is_fulfilled = pending.phase is RequestPhase.SAVING and first.round == save.round and first.step <= save.step
+        if is_fulfilled and pending.keeps and pending.kept is None:
+            pending.kept = save
 
 
 def _log_commit(job: JobState, save: SaveId, event: FrameworkCheckpoint, seconds: float) -> None:

@@ -10,6 +10,7 @@ The rollback of `perdure rollback` is pending until the ranks have finished a st
 from msgspec.structs import replace
 
 from .....protocol.checkpoints import SaveId
+from .....protocol.control.rank_orders import RollbackOrder
 from .....protocol.control.script_requests import STANDBY_SAVE
 from .....protocol.log_events.checkpoints import RollbackEvent
 from .....protocol.training import Rollback, TrainingRecord
@@ -89,11 +90,15 @@ def take_effect(record: TrainingRecord) -> TrainingRecord:
 def undo(job: JobState, pending: PendingRequest, why: str) -> bool:
     """Return to the branch that an operator's tentative rollback has left, and fail its request. Returns True."""
     training = job.training
-    assert training.record is not None, "a rollback is applied only to a training that has a record"
     assert training.before_rollback is not None, "only an applied rollback is tentative"
     earlier, training.rollbacks, job.saves.suspicions = training.before_rollback
-    training.revise(training.record, pending=earlier)
+    if training.record is not None:
+        training.revise(training.record, pending=earlier)
     step = max(_best_step(job), 0)
+    if (frameworks := training.framework_rollback) is not None:
+        training.framework_rollback = frameworks.replaces
+        job.script.framework_step = frameworks.former_step
+        step = max(step, frameworks.former_step)
     job.budget.go_back(step, job.round.index + 1)
     job.log(RollbackEvent(f"{pending.title} is undone: returning to step {step}", step=step))
     job.touch_all()
@@ -105,7 +110,18 @@ def undo_if_unusable(job: JobState) -> bool:
     pending = job.operator.tentative_rollback
     if pending is None or _best_step(job) >= pending.request.step:
         return False
+    if job.training.framework_rollback is not None:  # only the ranks can tell
+        return False
     return undo(job, pending, f"the checkpoint of step {pending.request.step} is damaged or out of reach")
+
+
+def order_for_framework(job: JobState) -> RollbackOrder:
+    """Return what the requested and the unfinished rollbacks need of a framework that writes its own checkpoints."""
+    spared = [pending.request.step for pending in job.operator.pending if pending.spares_base]
+    rollback = job.training.unrecorded_rollback
+    if rollback is None:
+        return RollbackOrder(tuple(spared))
+    return RollbackOrder((*spared, rollback.step), rollback.step, is_final=job.operator.tentative_rollback is None)
 
 
 def usable_checkpoints(job: JobState) -> list[CheckpointRecord]:

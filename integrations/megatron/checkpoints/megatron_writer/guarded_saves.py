@@ -33,6 +33,7 @@ from .....worker_runtime.training.job_requests import (
     report_failed_save,
     report_partial_checkpoint,
 )
+from .....worker_runtime.training.runtime_notes import orders_of
 from ...protocols import CheckpointOptions, SaveQueue
 from ...settings import set_options, warn_once
 from ..collectives import distributed, from_rank_zero, ranks_with
@@ -48,7 +49,7 @@ from ..directory import (
 from ..divergence import store_divergence
 from ..framework import Framework
 from ..origin import Origin, ResumeCandidate, absolute_location, is_evaluation, omitted_state
-from .save_files import DurableSave, SaveFiles
+from .save_files import DurableSave, SaveFiles, without_steps
 from .save_hooks import SaveHooks
 from .save_record import SaveRecord
 from .save_workers import REQUEST, schedule_async_save, tracking_workers
@@ -99,6 +100,8 @@ class MegatronSaves:
         """Take up what earlier rounds have left. `chosen` is None after a first load. This is a collective call."""
         config = self._framework.config
         self._files.follow_tracker()
+        if self._round.rank == 0:
+            self._files.unrecorded_base = orders_of(self._round).rollback_base
         if not is_evaluation(config):  # the training may be writing at this moment
             self._files.clear_interrupted(chosen)
         if chosen is None:
@@ -119,6 +122,22 @@ class MegatronSaves:
         self._origin.uncommitted = self.record.pending_steps
         self._origin.missing_since = self.record.missing_since
         self._stalls.follow(self.record.pending)
+
+    def record_final_rollback(self) -> None:
+        """On rank 0, record the round's rollback in the directories, once the job can no longer undo it."""
+        base = self._files.unrecorded_base
+        if base is None:
+            return
+        order = orders_of(self._round).rollback
+        if order.base != base or not order.is_final:
+            return
+        try:
+            with self._round.section("checkpointing"):
+                self._files.record_rollback(self.record.pending_steps)
+        except OSError as error:  # the next step tries again
+            warn_once(self._round, f"cannot record the rollback to step {base} in {self.root}: {error.strerror}")
+        else:
+            report_checkpoint_in(save_roots(self._framework.config.checkpoint), base)
 
     # ---- saving again ---------------------------------------------------------------------------------------------
 
@@ -231,6 +250,7 @@ class MegatronSaves:
             origin=self._origin.saved_now(lacks=omitted_state(config)),
             guard=WriteGuard(checkpoint_in(directory, step), self.hooks.modules, is_on=is_for_resume),
             fire=after_commit,
+            is_kept=is_for_resume and is_persistent and orders_of(self._round).is_kept(step),
         )
         if is_for_resume:
             current_check().note_checkpoint(native_id(step), "durable")
@@ -337,12 +357,16 @@ class MegatronSaves:
             self._files.update_record()
             self._files.release_whole(save, is_last=save.step == self._framework.last_step)
         if save.root is not None:
-            protection.delete_later(save.step, partial(beyond_most_recent, save.root, save.step, 1))
+            protection.delete_later(save.step, partial(self._all_before, save.root, save.step))
         if self._is_in_whole_root(save):  # a logger would upload it, or name it as the job's newest checkpoint
             return
         for report in save.reports:
             report()
         save.fire()
+
+    def _all_before(self, root: Path, step: int) -> list[Path]:
+        """Return the checkpoints that `most_recent_k = 1` deletes after the commit of `step`."""
+        return without_steps(beyond_most_recent(root, step, 1), orders_of(self._round).rollback.spared)
 
     def _find_missing_shard(self, save: DurableSave, checkpoint: Path) -> WriteFailure | None:
         """Fail a save if rank 0 cannot see a shard, which Megatron does not check. This is a collective call."""
@@ -358,17 +382,18 @@ class MegatronSaves:
             keep = self.hooks.keep_counts.get(save.directory, 0)
             if self._is_in_whole_root(save):
                 keep = 1
-            self._files.commit(save, save.root, self.record, keep, spared)
+            self._files.commit(save, save.root, self.record, keep, spared, orders_of(self._round).rollback.spared)
         if not save.is_for_resume or self.record.is_overtaken(save):
             return
         seconds = monotonic() - save.began
         if save.origin.lacks:
             self._partial_save_s = seconds
             is_last = save.step == self._framework.last_step
-            report_partial_checkpoint(save.step, seconds=seconds, nbytes=nbytes, is_last=is_last)
+            report_partial_checkpoint(save.step, seconds=seconds, nbytes=nbytes, is_last=is_last, is_kept=save.is_kept)
         else:
             directories = [save.directory, *save_roots(self._framework.config.checkpoint)]
-            report_checkpoint_in(directories, save.step, seconds=seconds + self._partial_save_s, nbytes=nbytes)
+            seconds += self._partial_save_s
+            report_checkpoint_in(directories, save.step, seconds=seconds, nbytes=nbytes, is_kept=save.is_kept)
 
     def _is_in_whole_root(self, save: DurableSave) -> bool:
         return save.directory == absolute_location(whole_root(self._framework.config.checkpoint))

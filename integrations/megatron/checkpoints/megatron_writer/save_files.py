@@ -7,15 +7,14 @@ import errno
 import os
 import shutil
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from contextlib import suppress
 from dataclasses import dataclass, field
 from itertools import filterfalse
 from pathlib import Path
 from time import monotonic, sleep
 
-from .....checkpoint_io.format.extra_files import TRAIN_STATE_TRACKER
-from .....checkpoint_io.format.marks import KEEP
+from .....checkpoint_io.format.marks import ABANDONED, KEEP
 from .....checkpoint_io.format.names import TRACKER, committed_name, data_name
 from .....checkpoint_io.storage.commits.tracker import read_tracker
 from .....protocol.divergence import Spared
@@ -27,10 +26,12 @@ from ..directory import (
     LAST_FILES,
     beyond_most_recent,
     delete_checkpoints,
+    is_abandoned,
     is_complete,
     is_kept,
     is_perdures,
     point_trackers,
+    remove_trackers,
     save_roots,
     set_aside,
     steps_in,
@@ -41,6 +42,7 @@ from ..directory import (
 from ..divergence import without_last_good
 from ..native_format import UNCOMMITTED, MegatronFormat, store_origin
 from ..origin import Origin, ResumeCandidate
+from .rollback import abandon_branch, replaced_in, set_aside_abandoned
 from .save_record import Save, SaveRecord
 from .unfinished import read_uncommitted, record_uncommitted, set_aside_unfinished, unfinished_in
 from .write_errors import WriteGuard
@@ -58,6 +60,7 @@ class DurableSave(Save):
     is_for_resume: see `MegatronSaves.save_durably`.
     fire: runs the user's callbacks.
     reports: Megatron's reports to its loggers that wait for the commit.
+    is_kept: an operator has asked to exempt it from retention.
     is_prepared: on rank 0, the checkpoint's own directory holds no earlier checkpoint any more.
     is_scheduled: Megatron has passed it to a worker.
     """
@@ -68,6 +71,7 @@ class DurableSave(Save):
     fire: Callable[[], None]
     began: float = field(default_factory=monotonic)
     reports: list[Callable[[], None]] = field(default_factory=list[Callable[[], None]])
+    is_kept: bool = False
     is_prepared: bool = False
     is_scheduled: bool = False
 
@@ -80,9 +84,14 @@ class DurableSave(Save):
 
 
 class SaveFiles:
-    """The directories of one round."""
+    """The directories of one round.
+
+    Attributes:
+        unrecorded_base: On rank 0, the step to which `perdure rollback` has gone back, until `record_rollback`.
+    """
 
     def __init__(self, round: Round, config: CheckpointOptions, origin: Origin) -> None:
+        self.unrecorded_base: int | None = None
         self._round = round
         self._config = config
         self._origin = origin
@@ -98,6 +107,15 @@ class SaveFiles:
         """Record the tracker files in the origin, for the checkpoints outside of them."""
         if self._save is not None:
             self._origin.tracker = tracker_digest(self._save)
+
+    def record_rollback(self, pending: Collection[int]) -> None:
+        """Make the directories continue from `unrecorded_base`, if there is one. pending: the new branch's saves."""
+        if self._save is None or self.unrecorded_base is None:
+            return
+        abandon_branch(self._config, self.unrecorded_base, pending)
+        self.unrecorded_base = None
+        self._lowered.clear()
+        self.follow_tracker()
 
     def update_record(self) -> None:
         """Record that saves have ended. An error is harmless, because only an unfinished step is ever set aside."""
@@ -143,22 +161,26 @@ class SaveFiles:
         if root is None:
             return
         # Megatron writes in place, and would later read stale files of an earlier checkpoint of the same step.
-        _remove_trackers(root, UNCOMMITTED)
+        remove_trackers(root, UNCOMMITTED)
         checkpoint = root / committed_name(save.step)
         if checkpoint.exists() and tracked_step(root) == save.step:
             self._untrack(root, save.step)
         if is_kept(checkpoint):
             self._round.log(f"moved the kept checkpoint of step {save.step} to {set_aside(root, save.step)}")
+        elif is_complete(checkpoint) and (is_abandoned(checkpoint) or self.unrecorded_base is not None):
+            moved = set_aside_abandoned(checkpoint)
+            self._round.log(f"moved the abandoned checkpoint of step {save.step} to {moved}")
         elif is_perdures(checkpoint):
             delete_checkpoints([checkpoint])
-        for name in LAST_FILES:
+        for name in (*LAST_FILES, ABANDONED):
             (checkpoint / name).unlink(missing_ok=True)
         save.is_prepared = True
         checkpoint.mkdir(parents=True, exist_ok=True)  # if this failed in Megatron, the other ranks would not learn it
 
     def _untrack(self, root: Path, step: int) -> None:
         """Point the tracker files away from a checkpoint that is about to be overwritten, as after a rollback."""
-        earlier = [each for each in steps_in(root) if each < step and is_complete(root / committed_name(each))]
+        paths = {each: root / committed_name(each) for each in steps_in(root) if each < step}
+        earlier = [each for each, path in paths.items() if is_complete(path) and not is_abandoned(path)]
         options = self._origin.options
         if "load" not in options and ("finetune" in options or not earlier):
             return  # the training loads from here, so after a fault it would silently start from other weights
@@ -166,7 +188,7 @@ class SaveFiles:
             point_trackers(root, earlier[0])
             self._lowered[root] = earlier[0]
         else:
-            _remove_trackers(root)
+            remove_trackers(root)
         self.follow_tracker()
 
     def require_shards(self, checkpoint: Path, ranks: list[int]) -> None:
@@ -185,18 +207,25 @@ class SaveFiles:
             if missing:
                 sleep(VISIBLE_S / 10)
 
-    def commit(self, save: DurableSave, root: Path, record: SaveRecord, keep: int, spared: Spared) -> None:
+    def commit(
+        self, save: DurableSave, root: Path, record: SaveRecord, keep: int, spared: Spared, bases: Collection[int] = ()
+    ) -> None:
         """Make a checkpoint the one that Megatron loads, as far as `record` allows, and then delete older ones.
 
         keep: how many checkpoints to leave, or 0 for all.
+        bases: the steps to leave too, because a rollback may go back to them.
         """
         # Megatron writes this file last. A script's own `save_checkpoint` may write it under its usual name.
         if not (root / (TRACKER + UNCOMMITTED)).exists() and read_tracker(root) != save.step:
             raise OSError(errno.ENOENT, f"Megatron's save has ended without writing {TRACKER} there")
         checkpoint = ResumeCandidate(save.step, save.origin, str(root))
+        if save.is_kept:
+            (checkpoint.path / KEEP).touch()
+        if save.is_for_resume:
+            self.record_rollback(record.pending_steps)
         if save.is_for_resume and record.is_overtaken(save):
             store_origin(checkpoint)
-            _remove_trackers(root, UNCOMMITTED)
+            remove_trackers(root, UNCOMMITTED)
             return
         tracked = tracked_step(root)
         if tracked == self._lowered.pop(root, None):
@@ -213,14 +242,16 @@ class SaveFiles:
             old = beyond_most_recent(root, save.step, keep)
             if retention.deleted_step is not None:
                 old.append(root / committed_name(retention.deleted_step))
-            old = without_last_good(list(filterfalse(is_kept, old)), spared)
+            old = without_last_good(without_steps(old, bases), spared)
+            old += replaced_in(root, save.step, keep)
         except OSError as error:  # the new checkpoint is committed all the same
             self._round.log(f"cannot delete the old checkpoints in {root}: {error.strerror}", "warning")
             return
+        unmarked = filterfalse(is_kept, old)  # lazily, because a user may mark one while others are being deleted
         if old and save.is_scheduled:
-            threading.Thread(target=delete_checkpoints, args=(old,)).start()
+            threading.Thread(target=delete_checkpoints, args=(unmarked,)).start()
         else:
-            delete_checkpoints(old)
+            delete_checkpoints(unmarked)
 
     def release_whole(self, save: DurableSave, *, is_last: bool) -> None:
         """Delete the checkpoint in `whole_root` if the commit of `save` makes it unnecessary. Raises no `OSError`."""
@@ -236,7 +267,7 @@ class SaveFiles:
         if root is None or not save.is_prepared:
             return
         with suppress(OSError):
-            _remove_trackers(root, UNCOMMITTED)
+            remove_trackers(root, UNCOMMITTED)
             if tracked_step(root) != save.step:  # the error may have come after the tracker was moved
                 delete_checkpoints([root / committed_name(save.step)])
 
@@ -244,10 +275,10 @@ class SaveFiles:
 def delete_whole(root: Path) -> None:
     """Delete the directory `whole_root`, if there is one."""
     with suppress(OSError):
-        _remove_trackers(root)  # first, so that a partly deleted checkpoint is not taken for a damaged one
+        remove_trackers(root)  # first, so that a partly deleted checkpoint is not taken for a damaged one
         shutil.rmtree(root)
 
 
-def _remove_trackers(root: Path, suffix: str = "") -> None:
-    for name in (TRACKER, TRAIN_STATE_TRACKER):
-        (root / (name + suffix)).unlink(missing_ok=True)
+def without_steps(checkpoints: list[Path], steps: Collection[int]) -> list[Path]:
+    names = {committed_name(step) for step in steps}
+    return [checkpoint for checkpoint in checkpoints if checkpoint.name not in names]

@@ -17,7 +17,8 @@ from .....worker_runtime import Round
 from .....worker_runtime.training.boundary.checkpoint_choice import find_checkpoint
 from .....worker_runtime.training.boundary.files import is_url
 from .....worker_runtime.training.checkpointer import context_of
-from ..collectives import from_rank_zero, refuse_resume
+from .....worker_runtime.training.runtime_notes import orders_of
+from ..collectives import CannotResume, from_rank_zero, refuse_resume
 from ..directory import (
     has_trackers,
     initial_weights,
@@ -65,6 +66,8 @@ class ResumeSearch:
     @property
     def durable_step(self) -> int:
         """On rank 0, the newest step in Megatron's directories from which this training can resume, or -1."""
+        if orders_of(self._round).rollback_base is not None:
+            return -1  # a report of the step would tell the controller that the directory has recorded the rollback
         own = [checkpoint for checkpoint in self._durable if is_own(checkpoint, self._current)]
         steps = [checkpoint.step for checkpoint in own if is_resumable(checkpoint, self._current)]
         return max(steps, default=-1)
@@ -91,8 +94,12 @@ class ResumeSearch:
         others = [as_candidate(checkpoint, self._current) for checkpoint in remote]
         if restorable is not None:
             others.insert(0, as_candidate(restorable, self._current, rollback_step=round.settings.ckpt_step))
-        directories = MegatronFormat(round, self._config.checkpoint, self._current, restores=restorable is not None)
+        base = orders_of(round).rollback_base
+        restores = restorable is not None
+        directories = MegatronFormat(round, self._config.checkpoint, self._current, restores=restores, base=base)
         choice = find_checkpoint(directories, others, from_rank_zero=from_rank_zero)
+        if base is not None and (choice.checkpoint is None or choice.checkpoint.step < base):
+            raise CannotResume(f"the checkpoint of step {base} is damaged or missing")  # this undoes the rollback
         if choice.is_lost:
             path, why = from_rank_zero(lambda: next(iter(directories.damage.items())))
             fix = f"restore one from a backup, or start over with another {self._framework.option('save')}"

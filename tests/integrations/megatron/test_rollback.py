@@ -1,0 +1,182 @@
+"""`perdure rollback` and `perdure checkpoint --keep` in a real directory, with a stand-in for Megatron's writer."""
+
+import errno
+from contextlib import contextmanager
+
+import pytest
+
+from perdure.checkpoint_io.format.marks import ABANDONED, KEEP
+from perdure.checkpoint_io.format.names import committed_name
+from perdure.integrations.megatron.checkpoints import native_format
+from perdure.integrations.megatron.checkpoints.directory import SUPERSEDED
+from perdure.integrations.megatron.checkpoints.megatron_writer import rollback
+from perdure.integrations.megatron.checkpoints.origin import Origin
+from perdure.protocol.control.rank_orders import RankOrders, RollbackOrder, StepOrder
+
+from ...mentions import Mentions
+from .simulated_megatron import Megatron, one_rank  # noqa: F401
+
+pytestmark = pytest.mark.usefixtures("one_rank")
+
+both_kinds = pytest.mark.parametrize("async_save", [False, True])
+
+
+@pytest.fixture(autouse=True)
+def damaged(monkeypatch):
+    """The names of the checkpoints that count as damaged. The stand-in's files have no checksums."""
+    names = set()
+    for module in (rollback, native_format):
+        monkeypatch.setattr(module, "visible_damage", lambda path: "torn" if path.name in names else None)
+    return names
+
+
+def train(root, last_step, **options):
+    with Megatron(root, last_step=last_step, **options).connected() as megatron:
+        megatron.finish()
+    return megatron
+
+
+@contextmanager
+def gone_back(root, base, *, is_final=True, **options):
+    with Megatron(root, step=base, **options).connected() as megatron:
+        megatron.orders.rollback_base = base
+        megatron.orders.rollback = RollbackOrder((base,), base, is_final=is_final)
+        megatron.saves.note_load(None)
+        yield megatron
+
+
+def save_and_keep(megatron):
+    megatron.step += 1
+    megatron.orders.obey(RankOrders(0, order=StepOrder(1, megatron.step, saves=True, keeps=True)))
+    megatron.orders.reach(megatron.step, pytest.fail)
+    megatron.save()
+    megatron.poll(blocking=True)
+
+
+def offered(megatron, base=None):
+    megatron.round.settings.save = None
+    megatron.options.custom_manager_class = None
+    directories = native_format.MegatronFormat(megatron.round, megatron.options, Origin(), base=base)
+    return [candidate.step for candidate in directories.list_candidates() if not candidate.is_damaged]
+
+
+def marked(megatron, mark):
+    return [step for step in megatron.stored if (megatron.root / committed_name(step) / mark).exists()]
+
+
+def test_nothing_changes_until_the_rollback_is_final(tmp_path):
+    train(tmp_path, 16)
+    with gone_back(tmp_path, 8, is_final=False) as megatron:
+        megatron.train_step()
+        assert (megatron.tracked, marked(megatron, ABANDONED), megatron.commits) == (16, [], [])
+        assert (offered(megatron), offered(megatron, base=8)) == ([16], [8])
+        megatron.orders.rollback = RollbackOrder((8,), 8, is_final=True)
+        megatron.train_to(11)
+    assert (megatron.tracked, marked(megatron, ABANDONED), megatron.commits) == (8, [12, 16], [8])
+
+
+@both_kinds
+def test_a_commit_before_that_order_records_the_rollback_too(tmp_path, async_save):
+    train(tmp_path, 16)
+    with gone_back(tmp_path, 8, is_final=False, last_step=12, async_save=async_save) as megatron:
+        megatron.finish()
+    assert (megatron.tracked, marked(megatron, ABANDONED)) == (12, [16])
+    assert [path.name for path in (tmp_path / SUPERSEDED).iterdir()] == ["abandoned_0000012_1"]
+
+
+def test_a_record_that_fails_is_repeated_after_the_next_step(tmp_path, monkeypatch):
+    def refuse(root, step):
+        raise OSError(errno.EIO, "Input/output error")
+
+    train(tmp_path, 16)
+    monkeypatch.setattr("perdure.integrations.megatron.settings.report_warning", (warnings := []).append)
+    with gone_back(tmp_path, 8) as megatron:
+        with monkeypatch.context() as patch:
+            patch.setattr(rollback, "point_trackers", refuse)
+            megatron.train_step()
+        assert (megatron.commits, offered(megatron), warnings) == ([], [16], [Mentions("step 8", "Input/output")])
+        megatron.train_step()
+    assert (megatron.commits, offered(megatron)) == ([8], [8])
+
+
+def test_no_fallback_returns_to_the_abandoned_branch(tmp_path, damaged):
+    train(tmp_path, 16)
+    with gone_back(tmp_path, 8, save_interval=18) as megatron:
+        megatron.train_to(18)
+    damaged.add(committed_name(18))
+    assert (megatron.stored, offered(megatron)) == ([4, 8, 12, 16, 18], [8])
+
+
+def test_a_return_to_the_abandoned_branch_abandons_the_lower_steps_of_the_other(tmp_path, damaged):
+    train(tmp_path, 16)
+    with gone_back(tmp_path, 12) as megatron:
+        megatron.train_step()
+    with gone_back(tmp_path, 4, save_interval=7) as megatron:
+        megatron.train_to(7)
+    with gone_back(tmp_path, 16) as megatron:
+        megatron.train_step()
+    assert (offered(megatron), marked(megatron, ABANDONED)) == ([16], [7, 8, 12])
+    damaged.add(committed_name(16))
+    assert offered(megatron) == [4]
+
+
+def test_a_later_non_persistent_checkpoint_is_abandoned_too(tmp_path):
+    train(tmp_path, 8)
+    other = train(tmp_path / "non_persistent", 10)
+    with gone_back(tmp_path, 4) as megatron:
+        megatron.options.non_persistent_ckpt_type = "global"
+        megatron.options.non_persistent_global_ckpt_dir = None
+        assert (offered(megatron), offered(megatron, base=4)) == ([8, 10], [4])
+        megatron.train_step()
+    assert (offered(megatron), other.tracked, other.stored) == ([4], None, [4, 8, 10])
+
+
+def test_abandoned_checkpoints_stay_until_the_new_branch_has_most_recent_k(tmp_path):
+    train(tmp_path, 14, save_interval=2)
+    with gone_back(tmp_path, 2, save_interval=6) as megatron:
+        megatron.saves.hooks.keep_most_recent(str(tmp_path), 3)
+        megatron.train_to(6)
+        assert (megatron.stored, len(list((tmp_path / SUPERSEDED).iterdir()))) == ([2, 4, 6, 8, 10, 12, 14], 1)
+        megatron.orders.rollback = RollbackOrder()
+        megatron.train_to(18)
+    assert (megatron.stored, list((tmp_path / SUPERSEDED).iterdir())) == ([6, 8, 10, 12, 14, 18], [])
+
+
+@pytest.mark.parametrize("options", [{"most_recent_k": 2}, {"save_retain_interval": 100}])
+def test_retention_spares_the_base_and_a_kept_checkpoint(tmp_path, options):
+    with Megatron(tmp_path, **options).connected() as megatron:
+        megatron.saves.hooks.keep_most_recent(str(tmp_path), options.get("most_recent_k", 0))
+        megatron.train_to(4)
+        save_and_keep(megatron)
+        megatron.train_to(8)
+        megatron.orders.rollback = RollbackOrder(spared=(8,))
+        megatron.train_to(20)
+    assert (megatron.stored[:2], marked(megatron, KEEP)) == ([5, 8], [5])
+    assert 12 not in megatron.stored
+
+
+@both_kinds
+def test_each_kept_checkpoint_of_a_step_survives(tmp_path, async_save):
+    train(tmp_path, 4)
+    for _ in range(3):
+        with Megatron(tmp_path, step=4, async_save=async_save).connected() as megatron:
+            save_and_keep(megatron)
+    assert len(list(tmp_path.rglob(KEEP))) == 3
+
+
+@pytest.mark.parametrize(
+    ("step", "options", "current", "reason"),
+    [
+        (4, {}, Origin(), None),
+        (5, {}, Origin(), Mentions("no checkpoint of that step", "the nearest are 4, 8")),
+        (8, {}, Origin(), "torn"),
+        (12, {}, Origin(), Mentions("no checkpoint of that step")),
+        (4, {"save_optim": False}, Origin(), Mentions("without optim")),
+        (4, {}, Origin({"ckpt_step": 8}), Mentions("other load options", "ckpt_step=STEP")),
+    ],
+)
+def test_a_base_that_no_later_job_would_continue_is_refused(tmp_path, damaged, step, options, current, reason):
+    megatron = train(tmp_path, 8, **options)
+    (tmp_path / committed_name(12)).mkdir()  # it is being written
+    damaged.add(committed_name(8))
+    assert rollback.objection_to_base(megatron.round, megatron.options, current, step) == reason
