@@ -18,7 +18,7 @@ from ...checkpoint_io.directory.catalog import scan_durable
 from ...checkpoint_io.directory.local_scan import scan_local
 from ...checkpoint_io.directory.private_listing import implied_directories
 from ...checkpoint_io.directory.training_file import IN_HOME, read_training
-from ...checkpoint_io.format.marks import CERTIFIED
+from ...checkpoint_io.format.marks import ABANDONED, CERTIFIED
 from ...checkpoint_io.format.shards import read_manifest
 from ...checkpoint_io.format.sidecar import BadFormat
 from ...checkpoint_io.storage.commits.found import FoundKind, FoundSave, age_s
@@ -189,6 +189,8 @@ def mark_unused(rows: Iterable[Row], save: Location) -> None:
     divergences = {each.function: each for each in record.divergences} if record else {}
     for row in rows:
         row.divergence = divergences.get(row.found[0].function)
+        if row.kind is FoundKind.FOREIGN:
+            row.is_abandoned = (row.directory / ABANDONED).exists()
         if row.save is None:
             continue
         is_own = record.owns(row.save.attempt_id) if record else training_id_of(row.save.attempt_id) == NO_ID

@@ -6,7 +6,9 @@ from contextlib import contextmanager
 import pytest
 
 from perdure.checkpoint_io.format.marks import ABANDONED, KEEP
-from perdure.checkpoint_io.format.names import committed_name
+from perdure.checkpoint_io.format.names import DCP_METADATA, committed_name
+from perdure.cli.checkpoints.exporting import newest_row
+from perdure.cli.checkpoints.listing import completeness, read_rows
 from perdure.integrations.megatron.checkpoints import native_format
 from perdure.integrations.megatron.checkpoints.directory import SUPERSEDED
 from perdure.integrations.megatron.checkpoints.megatron_writer import rollback
@@ -118,6 +120,15 @@ def test_a_return_to_the_abandoned_branch_abandons_the_lower_steps_of_the_other(
     assert (offered(megatron), marked(megatron, ABANDONED)) == ([16], [7, 8, 12])
     damaged.add(committed_name(16))
     assert offered(megatron) == [4]
+
+
+def test_the_commands_know_which_checkpoints_are_abandoned(tmp_path):
+    for step in train(tmp_path, 8).stored:
+        (tmp_path / committed_name(step) / DCP_METADATA).touch()
+    with gone_back(tmp_path, 4) as megatron:
+        megatron.train_step()
+    rows = read_rows(tmp_path, None)
+    assert (newest_row(rows).step, completeness(rows[-1])) == (4, "yes, but abandoned by a rollback")
 
 
 def test_a_later_non_persistent_checkpoint_is_abandoned_too(tmp_path):
