@@ -1,23 +1,26 @@
-"""Finds run directories and summarizes their jobs, for `perdure jobs`."""
+"""Finds run directories and summarizes their jobs, for `perdure jobs` and `perdure report --training`."""
 
 import math
 import os
 import time
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
 import msgspec
+from msgspec.structs import replace
 
+from ..controller.history.attempt import AttemptHistory
 from ..controller.history.reader import HistoryReader
 from ..controller.history.records import HistoryError
 from ..controller.model.build import build_model
-from ..controller.model.types import SEVERITY, HealthState
+from ..controller.model.types import SEVERITY, HealthState, JobModel
 from ..protocol.host.directory_trial import within
 from ..protocol.host.notes import described
 from ..protocol.run_files.verdict import JobEnd
-from .job_selection import is_run_dir
+from .job_selection import RUNS, is_run_dir
+from .launch.private_runs import locate, moved_parents
 from .node_list import JobNodes, read_nodes
 
 READ_TIMEOUT_S = 60.0
@@ -49,6 +52,28 @@ class ListedJob(msgspec.Struct, frozen=True, kw_only=True):
 class FoundJob(NamedTuple):
     listed: ListedJob
     nodes: JobNodes = JobNodes()
+    attempts: Sequence[AttemptHistory] = ()
+
+
+def with_moved(directories: list[Path]) -> list[Path]:
+    """Add the places to which run directories were moved from a volume that cannot keep files private."""
+    places: list[Path] = []
+    for directory in directories:
+        moved = list(moved_parents(directory))
+        places += moved
+        if os.path.exists(directory) or not moved:
+            places.append(locate(directory))
+    return places
+
+
+def default_places() -> list[Path]:
+    """Return the places where the other commands find a job. An unreadable directory here need not be a job."""
+    named = [Path(name) for name in (RUNS, os.environ.get("PERDURE_RUN_DIR")) if name and os.path.isdir(name)]
+    named += moved_parents(RUNS, Path())
+    try:
+        return [*named, *filter(is_run_dir, (Path(), *sorted(Path().iterdir())))]
+    except OSError:
+        return [*named, Path()]  # which `list_jobs` reports
 
 
 def list_jobs(places: Iterable[Path]) -> list[FoundJob]:
@@ -101,7 +126,13 @@ def _read(run_dir: Path) -> FoundJob:
         return FoundJob(failed)
     model = build_model(attempts, time.time())
     nodes = read_nodes(run_dir, attempts, model)
-    listed = ListedJob(
+    error = next((attempt.damage for attempt in attempts if attempt.damage), None)
+    listed = replace(listed_job(run_dir, model), failed_nodes=nodes.faults, error=error)
+    return FoundJob(listed, nodes, attempts)
+
+
+def listed_job(run_dir: Path, model: JobModel) -> ListedJob:
+    return ListedJob(
         run_dir=str(run_dir),
         job=model.job,
         health=model.health.state,
@@ -115,10 +146,7 @@ def _read(run_dir: Path) -> FoundJob:
         world_size=model.world_size,
         goodput=model.goodput.ratio,
         incident_count=len(model.incidents),
-        failed_nodes=nodes.faults,
-        error=next((attempt.damage for attempt in attempts if attempt.damage), None),
     )
-    return FoundJob(listed, nodes)
 
 
 def _failed_start(run_dir: Path) -> ListedJob | None:

@@ -1,8 +1,8 @@
-"""`perdure jobs [DIR ...]`: lists jobs with their health and goodput, and their bad nodes."""
+"""`perdure jobs [DIR ...]`: lists jobs by training, with what each training has lost, and the bad nodes."""
 
 import argparse
 import json
-import os
+import math
 import shlex
 import sys
 import time
@@ -12,17 +12,22 @@ from pathlib import Path
 import msgspec
 
 from ..controller.log.lines import one_line
-from ..controller.views.terminal import console_for, render, table
+from ..controller.model.account import Account, total_of
+from ..controller.model.build import build_model
+from ..controller.model.lineage import group_by_training
+from ..controller.model.training import Training
+from ..controller.views import accounts
+from ..controller.views.terminal import console_for, literal, render, table, unwrapped
 from ..controller.views.words import date_and_time, duration
 from ..protocol.exit_codes import ExitCode
 from ..protocol.host.host_lists import compress, is_plain_name
 from ..protocol.host.text import excerpt, shortened
-from .job_list import ListedJob, list_jobs
-from .job_selection import RUNS, is_run_dir
-from .launch.private_runs import locate, moved_parents
+from .job_list import FoundJob, ListedJob, default_places, list_jobs, listed_job, with_moved
+from .job_selection import RUNS
 from .node_list import BadNode, bad_nodes
 from .options import positive_integer
 from .printing import print_lines, print_note
+from .times import past_time
 
 NAME_WIDTH = 60
 
@@ -37,6 +42,13 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         "working directory, and PERDURE_RUN_DIR)",
     )
     parser.add_argument(
+        "--since",
+        type=past_time,
+        metavar="TIME",
+        help="Count only the time since then, such as 7d, 2w, monday, 2027-01-04 or '2027-01-04 09:00'. This does not "
+        "affect the bad nodes. (default: all time)",
+    )
+    parser.add_argument(
         "--min-jobs",
         type=positive_integer,
         metavar="N",
@@ -46,27 +58,22 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     form.add_argument(
         "--bad-nodes", action="store_true", help="Print only those nodes, as a host list for `sbatch --exclude`."
     )
-    form.add_argument("--json", action="store_true", help="Print one line of JSON with all jobs and those nodes.")
+    form.add_argument("--json", action="store_true", help="Print one line of JSON with the jobs, trainings and nodes.")
     parser.epilog = "The exit code is 1 if a directory is unreadable or damaged. The other jobs are still listed."
 
 
 def main(args: argparse.Namespace) -> int:
     """Print the jobs or their bad nodes. Returns 0, or 1 if the answer may be incomplete."""
-    places = _with_moved(args.directories) or _default_places()
-    found = list_jobs(places)
-    jobs = [each.listed for each in found]
+    found = list_jobs(with_moved(args.directories) or default_places())
     nodes = bad_nodes([each.nodes for each in found], args.min_jobs, time.time())
-    problems = [f"{job.run_dir}: {job.error}" for job in jobs if job.error]
-    if args.json:
-        # Unlike msgspec, `json` escapes terminal controls beyond ASCII, and accepts file names that are not UTF-8.
-        print_lines([json.dumps(msgspec.to_builtins({"jobs": jobs, "bad_nodes": nodes}), separators=(",", ":"))])
-    elif args.bad_nodes:
+    problems = [f"{each.listed.run_dir}: {each.listed.error}" for each in found if each.listed.error]
+    if args.bad_nodes:
         print_lines([_host_list(nodes)])
         odd = (each.node for each in nodes if not is_plain_name(each.node))
         problems += (f"left out the node `{excerpt(node)}`, because a host list cannot hold that name" for node in odd)
-    elif jobs:
-        print_lines(_screen(jobs, nodes))
-    if not jobs:
+    else:
+        _print_all(found, nodes, args.since, as_json=args.json)
+    if not found:
         where = ", ".join(str(each.absolute()) for each in args.directories or (RUNS, Path()))
         print_note("jobs", one_line(f"found no job in {where}"))
     for problem in problems:
@@ -74,38 +81,72 @@ def main(args: argparse.Namespace) -> int:
     return ExitCode.FAILED if problems else ExitCode.COMPLETED
 
 
-def _with_moved(directories: list[Path]) -> list[Path]:
-    """Add the places to which run directories were moved from a volume that cannot keep files private."""
-    places: list[Path] = []
-    for directory in directories:
-        moved = list(moved_parents(directory))
-        places += moved
-        if os.path.exists(directory) or not moved:
-            places.append(locate(directory))
-    return places
+def _print_all(found: Sequence[FoundJob], nodes: Sequence[BadNode], since: float | None, *, as_json: bool) -> None:
+    groups = group_by_training([each.attempts for each in found])
+    trainings = [Training(attempts) for attempts in groups if since is None or attempts[-1].alive_at >= since]
+    total = total_of([training.account(since) for training in trainings])
+    recent = [each for each in found if since is None or _last_seen(each) >= since]
+    if as_json:
+        facts = {
+            "jobs": [each.listed for each in recent],
+            "bad_nodes": nodes,
+            "since": since,
+            "trainings": [accounts.training_facts(training, since) for training in trainings],
+            "total": accounts.facts(total),
+        }
+        # Unlike msgspec, `json` escapes terminal controls beyond ASCII, and accepts file names that are not UTF-8.
+        print_lines([json.dumps(msgspec.to_builtins(facts), separators=(",", ":"))])
+        return
+    lines = [*_screen(recent, trainings, total, since), *_bad_node_lines(nodes)]
+    print_lines(lines if nodes else lines[:-1])
+    if since is not None and found and not recent:
+        print_note("jobs", f"no job has run since {date_and_time(since)[:16]}")
 
 
-def _default_places() -> list[Path]:
-    """Return the places where the other commands find a job. An unreadable directory here need not be a job."""
-    named = [Path(name) for name in (RUNS, os.environ.get("PERDURE_RUN_DIR")) if name and os.path.isdir(name)]
-    named += moved_parents(RUNS, Path())
-    try:
-        return [*named, *filter(is_run_dir, (Path(), *sorted(Path().iterdir())))]
-    except OSError:
-        return [*named, Path()]  # which `list_jobs` reports
+def _last_seen(job: FoundJob) -> float:
+    """Return the job's last sign of life. An unreadable job may have run at any time."""
+    if job.attempts:
+        return job.attempts[-1].alive_at
+    return job.listed.began or math.inf
 
 
 def _host_list(nodes: Sequence[BadNode]) -> str:
     return compress(each.node for each in nodes if is_plain_name(each.node))
 
 
-def _screen(jobs: Sequence[ListedJob], nodes: Sequence[BadNode]) -> Iterator[str]:
+def _screen(
+    found: Sequence[FoundJob], trainings: Sequence[Training], total: Account, since: float | None
+) -> Iterator[str]:
+    """Yield each training with its jobs and its account, then the other jobs, and the total."""
     console = console_for(sys.stdout)
     headers = ("job", "health", "started", "time", "step", "goodput", "incidents", "run directory")
-    yield from render(console, table(headers, map(_row, jobs)))
+    by_last_attempt = {each.attempts[-1]: each.listed for each in found if each.attempts}
+    shown: set[str] = set()
+    period = "" if since is None else f" since {date_and_time(since)[:16]}"
+    for training in trainings:
+        jobs = [
+            # A run directory that was used again describes its latest training.
+            by_last_attempt.get(job.attempts[-1]) or listed_job(job.run_dir, build_model(job.attempts, time.time()))
+            for job in training.jobs
+            if since is None or job.until >= since
+        ]
+        shown.update(job.run_dir for job in jobs)
+        yield from render(console, unwrapped(accounts.title(training), "bold"))
+        yield from render(console, table(headers, map(_row, jobs)))
+        yield from render(console, accounts.summary(f"this training{period}", training.account(since)))
+        yield ""
+    if others := [each.listed for each in found if each.listed.run_dir not in shown]:
+        yield from render(console, literal("jobs that belong to no training", "bold"))
+        yield from render(console, table(headers, map(_row, others)))
+        yield ""
+    if len(trainings) > 1:
+        yield from render(console, accounts.summary(f"all {len(trainings)} trainings{period}", total))
+        yield ""
+
+
+def _bad_node_lines(nodes: Sequence[BadNode]) -> Iterator[str]:
     if not nodes:
         return
-    yield ""
     yield "bad nodes"
     for bad in nodes:
         for each in bad.evidence:

@@ -1,5 +1,6 @@
 """The history of one attempt of a job, assembled from its records. No rule of the core is involved."""
 
+import re
 from collections.abc import Iterator
 from pathlib import Path
 from typing import NamedTuple
@@ -8,7 +9,7 @@ import msgspec
 from msgspec.structs import replace
 
 from ...protocol.faults import FaultKind
-from .earlier_wording import with_typed_fields
+from .earlier_wording import save_of_script, with_typed_fields
 from .records import (
     AssignmentRecord,
     AttemptEnded,
@@ -31,6 +32,7 @@ from .records import (
     RoundBegan,
     RoundEntered,
     RoundFailed,
+    TrainingMark,
 )
 
 END_IS_MISSING = "the attempt's last records are missing"
@@ -145,6 +147,7 @@ class AttemptHistory:
         """Why a part of the stored history is unreadable; empty if all is readable."""
         self.has_progress = False
         """Whether any round has a recorded ping."""
+        self._training: TrainingMark | None = None
         self._keeps_victims = keeps_victims
         self._last_failed: RoundHistory | None = None
         self._by_index: dict[int, RoundHistory] = {}
@@ -160,6 +163,21 @@ class AttemptHistory:
     def periods(self) -> list[RoundHistory]:
         """The time before the first round, and then each round."""
         return [self.forming, *self.rounds]
+
+    @property
+    def run_dir(self) -> Path:
+        """The absolute run directory of the attempt's job."""
+        directory = self.path.absolute()
+        return directory.parent if re.fullmatch(r"attempt-\d+", directory.name) else directory
+
+    @property
+    def training(self) -> TrainingMark:
+        """What the latest round has trained. Before the first, and in earlier releases, at most `save` is known."""
+        if self._training is not None:
+            return self._training
+        settings = self.header.settings
+        lines = (line for period in self.periods[:3] for line in period.logged("settings"))
+        return TrainingMark(save=settings.get("save") or settings.get("trainer_save_dir") or save_of_script(lines))
 
     @property
     def avoided_nodes(self) -> set[str]:
@@ -246,6 +264,8 @@ class AttemptHistory:
             case RoundBegan() | RoundEntered() | RanksAssigned() | LinesOmitted() | ProgressSample():
                 self._add_to_round(self._round(record.round, record.at), record)
                 self.has_progress |= isinstance(record, ProgressSample)
+                if isinstance(record, RoundBegan):
+                    self._training = record.training
             case RankTimes():
                 self.rank_times.append(record)
             case ProcessExited():

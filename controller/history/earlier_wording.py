@@ -1,10 +1,11 @@
 """Derives the fields that the histories of earlier releases lack from the wording of their messages.
 
-The texts here are stored data, so they stay as they are when a message is reworded. They never apply to a file whose
-header has `has_typed_fields`, because a user's exception may contain the same words.
+The texts here are stored data, so they stay as they are when a message is reworded. `with_typed_fields` never applies
+to a file whose header has `has_typed_fields`, because a user's exception may contain the same words.
 """
 
 import re
+from collections.abc import Iterable
 
 from msgspec.structs import replace
 
@@ -20,6 +21,7 @@ _TIMEOUT = re.compile(
     r"|startup|forming|exit|heartbeat|controller)_timeout)(?:: (?P<section>[\w.-]+))?[=)]"
 )
 """Matches `(soft_timeout=60)`, `(exit_timeout)` and `(rank_section_timeouts: eval=5)`."""
+_SCRIPTS_SAVE = re.compile(r"settings from the script:(?:.*?,)?? (?:save|trainer_save_dir) = (.+?)(?:, \w+ = |$)")
 _SITUATIONS = {
     "no optimizer step": TimeoutSituation.NO_OPTIMIZER_STEP,
     "no answer to the abort": TimeoutSituation.UNANSWERED_ABORT,
@@ -51,6 +53,12 @@ def with_typed_fields(record: HistoryRecord) -> HistoryRecord:
             return replace(record, fields={**record.fields, "reason": reason})
         case _:
             return record
+
+
+def save_of_script(settings_lines: Iterable[LoggedLine]) -> str:
+    """Return the checkpoint directory that the script has named, in a history without a `TrainingMark`."""
+    matches = (_SCRIPTS_SAVE.match(line.text) for line in settings_lines)
+    return next((match[1] for match in matches if match and match[1] != "off"), "")
 
 
 def _typed_end(end: AttemptEnded) -> AttemptEnded:

@@ -21,6 +21,7 @@ from ...protocol.log_events.faults import FaultEvent
 from ...protocol.messages.controller_agent import ExitRecord, SlotPhase, SlotState
 from ...protocol.names import AgentName
 from ...protocol.settings import KNOBS, Settings
+from ...protocol.training import training_id_of
 from ..core.job import Job
 from ..core.policies.placement import spares
 from ..core.state.blame import FaultReport, find_root_cause, is_bare_death
@@ -50,6 +51,7 @@ from .records import (
     RoundBegan,
     RoundEntered,
     RoundFailed,
+    TrainingMark,
 )
 
 DETAILED = 32
@@ -224,7 +226,8 @@ class HistoryRecorder:
                 self._lines.clear()
                 function = sum(first <= round.index for first in self._job.state.budget.first_rounds) - 1
                 yield from self._report_omitted(at)
-                yield RoundBegan(at, round.index, round.size, function, _resumed_from(round))
+                mark = _training_mark(self._job.state, round)
+                yield RoundBegan(at, round.index, round.size, function, _resumed_from(round), mark)
 
     def _note_states(self, name: AgentName, states: Iterable[SlotState], at: float) -> Iterator[ProcessExited]:
         for state in states:
@@ -379,6 +382,17 @@ def _resumed_from(round: RoundState) -> ResumedFrom | None:
     return ResumedFrom(
         save.step, save.attempt_id, save.round, resume.world_size, resume.local, resume.durable, resume.digest.hex()
     )
+
+
+def _training_mark(state: JobState, round: RoundState) -> TrainingMark:
+    training = state.training
+    first = round.assignments.get(0)
+    script = "" if first is None else first.agent.program.rpartition(" ")[0]
+    save = training.home or training.first_directory or state.save_directory or ""
+    if training.record is None:
+        return TrainingMark(script, save)
+    former_ids = set(map(training_id_of, training.record.attempt_ids)) - {training.record.id}
+    return TrainingMark(script, save, state.attempt_id, tuple(sorted(former_ids)))
 
 
 def _standings(state: JobState) -> tuple[NodeStanding, ...]:

@@ -92,6 +92,20 @@ class ResumedFrom(msgspec.Struct, frozen=True):
     digest: str
 
 
+class TrainingMark(msgspec.Struct, frozen=True, omit_defaults=True):
+    """What a round trains. Each field is empty if the job does not have it, or does not know it.
+
+    save: the directory of the durable checkpoints, whichever writer saves them.
+    attempt_id: see `protocol/training.py`. It includes the training's ID.
+    former_ids: the IDs that the training had before its directory was moved.
+    """
+
+    script: str = ""
+    save: str = ""
+    attempt_id: int = 0
+    former_ids: tuple[int, ...] = ()
+
+
 class RoundBegan(_Record, tag="began", frozen=True):
     """A round was planned. `function` counts the resilient functions that had completed before."""
 
@@ -99,6 +113,7 @@ class RoundBegan(_Record, tag="began", frozen=True):
     world_size: int
     function: int = 0
     resume: ResumedFrom | None = None
+    training: TrainingMark | None = None
 
 
 class RoundEntered(_Record, tag="entered", frozen=True):

@@ -1,6 +1,5 @@
 """Builds the model of a job from its history and live status. Pure: the time is an argument."""
 
-import re
 from collections.abc import Iterator, Mapping, Sequence
 from itertools import zip_longest
 
@@ -26,13 +25,17 @@ _UNUSABLE_EVENTS = frozenset({"bad_save", "struck", "save_lost"})
 def build_model(attempts: Sequence[AttemptHistory], now: float) -> JobModel:
     """Return the model of the job whose last attempt is the last of `attempts`, at the Unix time `now`."""
     attempts = attempts_of_job(attempts)
+    abandoned = AbandonedSteps(attempts)
+    return model_of(attempts, abandoned, Timeline(attempts, abandoned), now)
+
+
+def model_of(attempts: Sequence[AttemptHistory], abandoned: AbandonedSteps, timeline: Timeline, now: float) -> JobModel:
+    """Return the model of all `attempts`, which may be those of a whole training."""
     current = attempts[-1]
     round = current.latest
     live = current.live if current.end is None else None
-    abandoned = AbandonedSteps(attempts)
-    timeline = Timeline(attempts, abandoned)
-    directory = current.path.absolute()
-    run_dir = shell_word(str(directory.parent if re.fullmatch(r"attempt-\d+", directory.name) else directory))
+    run_dir = shell_word(str(current.run_dir))
+    script, save = script_and_save(attempts)
     incidents, repeated_nodes = describe_incidents(timeline.setbacks, run_dir if current.end is None else "")
     checkpoints, newest = _checkpoints(attempts, abandoned)
     ping = timeline.points[-1][-1] if timeline.points else None
@@ -55,7 +58,7 @@ def build_model(attempts: Sequence[AttemptHistory], now: float) -> JobModel:
         may_have_died=current.is_controller_missing or now - current.alive_at > OVERDUE_S,
         failed_saves=failed,
         waiting_for=live.waiting_for if live is not None else "",
-        step=_step(attempts, abandoned),
+        step=latest_step(attempts, abandoned),
         progress_at=(live and live.counted_at) or (ping and ping.at),
         step_s=(live and live.step_s) or timeline.step_s,
         world_size=round.world_size,
@@ -83,10 +86,20 @@ def build_model(attempts: Sequence[AttemptHistory], now: float) -> JobModel:
         exactness=_exactness(list(checks.values())),
         at_risk=live and live.at_risk,
         lost_work=tuple((line.at, line.text) for period in periods for line in period.logged("lost_work")),
+        script=script,
+        save=save,
         remarks=_remarks(current),
         quoted_run_dir=run_dir,
         gaps=tuple(gap for attempt in attempts for gap in attempt.gaps),
     )
+
+
+def script_and_save(attempts: Sequence[AttemptHistory]) -> tuple[str, str]:
+    """Return the latest script and checkpoint directory that any of `attempts` has recorded."""
+    marks = [attempt.training for attempt in reversed(attempts)]
+    script = next((mark.script for mark in marks if mark.script), "")
+    save = next((mark.save for mark in marks if mark.save), "")
+    return script, save
 
 
 def _is_failed_resume(round: RoundHistory, check: LoggedLine) -> bool:
@@ -109,7 +122,7 @@ def _remarks(attempt: AttemptHistory) -> dict[str, str]:
     return latest.remarks
 
 
-def _step(attempts: Sequence[AttemptHistory], abandoned: AbandonedSteps) -> int | None:
+def latest_step(attempts: Sequence[AttemptHistory], abandoned: AbandonedSteps) -> int | None:
     """Return the latest step that training has reached, or that it was rolled back to."""
     for attempt in reversed(attempts):
         for round in reversed(attempt.periods):

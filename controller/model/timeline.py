@@ -10,6 +10,8 @@ rollback has abandoned count as recomputed, and those of the new branch as produ
 
 An incident costs the time until training is back at its step. If another incident occurs before that, the later one is
 charged until training is back at *its* step, and then the earlier one again. So no second counts twice.
+
+The attempts may be those of several jobs of one training. The walk then also fills a `Ledger` (`account.py`).
 """
 
 from collections.abc import Sequence
@@ -25,8 +27,9 @@ from ...protocol.faults import FaultKind
 from ..history.attempt import AttemptHistory, RoundHistory
 from ..history.progress import stall_limit_s
 from ..history.records import ALIVE_INTERVAL_S, STATUS_INTERVAL_S, ProgressSample
-from .abandoned import AbandonedSteps
-from .types import Goodput, Part, Rollback, Span, StepPoint
+from .abandoned import SAVE_TIERS, AbandonedSteps
+from .account import Ledger
+from .types import AnyPart, Goodput, Part, Rollback, Span, StepPoint, TrainingPart
 
 _SILENT = frozenset(
     kind.value
@@ -35,6 +38,8 @@ _SILENT = frozenset(
     )
 )  # fmt: skip
 """The faults that are detected only some time after they have stopped the training."""
+
+_IN_A_JOB = {TrainingPart.ABANDONED: Part.RECOMPUTED, TrainingPart.BETWEEN_JOBS: Part.WAITING}
 
 REPORT_DELAY_S = 3.0
 """The age that the latest known ping of a healthy job can have, beyond the time between two pings."""
@@ -60,7 +65,9 @@ class IncidentCost:
 class Timeline:
     """The goodput, progress, rollbacks and setbacks of `attempts`."""
 
-    def __init__(self, attempts: Sequence[AttemptHistory], abandoned: AbandonedSteps) -> None:
+    def __init__(
+        self, attempts: Sequence[AttemptHistory], abandoned: AbandonedSteps, ledger: Ledger | None = None
+    ) -> None:
         self.points: list[list[StepPoint]] = []
         """The pings of each round that has any."""
         self.rollbacks: list[Rollback] = []
@@ -81,6 +88,11 @@ class Timeline:
         """The setbacks whose steps have not all run again. The last one is being charged."""
         self._charged_until = self._began
         self._abandoned = abandoned
+        self._is_rolling_back = False
+        """Whether the user has asked for a rollback since the last round with a step."""
+        self._ledger = ledger
+        self._ranks = next((round.world_size for each in attempts for round in each.rounds), 0)
+        """The size of the latest round. Until the next one begins, that many GPUs do not train."""
         self._has_pings = any(each.pings(round) for each in attempts for round in each.rounds)
         for attempt, following in pairwise(attempts):
             self._walk_attempt(attempt)
@@ -92,7 +104,7 @@ class Timeline:
         ratio = min(self._seconds[Part.PRODUCTIVE] / wall_s, 1.0) if self._has_pings and wall_s else None
         self.goodput = Goodput(wall_s, self._seconds, ratio, tuple(self._spans))
 
-    def _book(self, until: float, part: Part, shares: Sequence[tuple[Part, float]] = ()) -> None:
+    def _book(self, until: float, part: AnyPart, shares: Sequence[tuple[Part, float]] = ()) -> None:
         """Move the cursor to `until`. The time goes to `part`, except for the fractions in `shares`."""
         until = min(until, self._until)
         began = self._cursor
@@ -103,11 +115,22 @@ class Timeline:
             taken = min(share * (until - began), left)
             self._seconds[other] += taken
             left -= taken
-        self._seconds[part] += left
+            if self._ledger is not None:
+                self._ledger.spend(began, until, other, taken * self._ranks)
+        in_job = _IN_A_JOB[part] if isinstance(part, TrainingPart) else part
+        self._seconds[in_job] += left
         self._cursor = until
+        if self._ledger is None:
+            part = in_job
+        else:
+            self._ledger.spend(began, until, part, left * self._ranks)
         if self._spans and self._spans[-1].part is part:
             began = self._spans.pop().began
         self._spans.append(Span(part, began, until))
+
+    def _gain(self, began: float, until: float, steps: float) -> None:
+        if self._ledger is not None and steps > 0:
+            self._ledger.gain(began, until, steps)
 
     # ---- attempts and rounds ----------------------------------------------------------------------------------
 
@@ -124,6 +147,7 @@ class Timeline:
             is_last = round is attempt.latest
             assert round.index is not None
             self._book(round.began, between if round.index <= index + 1 else Part.UNKNOWN)
+            self._ranks = round.world_size or self._ranks
             end = round.fault or round.left
             if end is None:  # the round is running, or the record of its end is missing
                 end = last if is_last else max((each.at for each in round.progress), default=round.began)
@@ -146,7 +170,16 @@ class Timeline:
             # The attempt died at some time before its next sign of life was due.
             interval_s = ALIVE_INTERVAL_S if attempt.live is None else STATUS_INTERVAL_S
             self._book(min(attempt.alive_at + interval_s, following.began), Part.UNKNOWN)
-        self._book(following.began, Part.WAITING)
+        self._book(following.began, self._part_between(attempt, following))
+
+    def _part_between(self, attempt: AttemptHistory, following: AttemptHistory) -> AnyPart:
+        if following.run_dir == attempt.run_dir:
+            return Part.WAITING
+        saved = (line.fields["step"] for round in attempt.rounds for line in round.logged(*SAVE_TIERS))
+        known = max([*saved, *self._highest.values()], default=inf)
+        if (first_step_of(following) or 0) > known + _stride(attempt):
+            return Part.UNKNOWN  # a job whose run directory is missing has trained meanwhile
+        return TrainingPart.BETWEEN_JOBS
 
     def _walk_round(self, attempt: AttemptHistory, round: RoundHistory, end: float) -> None:
         samples = attempt.pings(round)
@@ -164,7 +197,11 @@ class Timeline:
             self._position = (round.function, reached)
             self._unresumed = None
             kept = int(min(reached, self._abandoned.last_kept(round)))
-            self._highest[round.function] = max(self._highest.get(round.function, -1), kept)
+            self._is_rolling_back = False
+            highest = self._highest.get(round.function, -1)
+            counted = samples[-1].step if samples else round.resume.step if round.resume else 0
+            self._gain(began if samples else round.began, began, kept - max(counted, highest))
+            self._highest[round.function] = max(highest, kept)
             while self._is_back_at(round.function, reached):
                 self._end_setback(began)
         if failure is not None:
@@ -213,9 +250,11 @@ class Timeline:
         while self._is_back_at(round.function, new.step):
             function, step = self._open[-1].back_at
             self._end_setback(time_of(step) if function == round.function else old.at)
+        last_kept = self._abandoned.last_kept(round)
         self._book(time_of(highest), Part.RECOMPUTED, shares)
-        self._book(time_of(self._abandoned.last_kept(round)), Part.PRODUCTIVE, shares)
-        self._book(new.at, Part.RECOMPUTED, shares)
+        self._book(time_of(last_kept), Part.PRODUCTIVE, shares)
+        self._book(new.at, TrainingPart.ABANDONED, shares)
+        self._gain(time_of(highest), time_of(last_kept), min(new.step, last_kept) - max(old.step, highest))
 
     def _walk_after_last_ping(self, last: ProgressSample, round: RoundHistory, end: float) -> float:
         """Book the time from a round's last ping until its fault occurred, or else its end. Return that time."""
@@ -229,8 +268,12 @@ class Timeline:
         is_running = failure is None and round.left is None
         limit_s = 2 * ping_interval_s + REPORT_DELAY_S if is_running else stall_limit_s(ping_interval_s)
         is_stalled = began - self._cursor > limit_s
-        is_wasted = bool(self._open) or last.step >= self._abandoned.last_kept(round)
-        self._book(began, Part.UNKNOWN if is_stalled else Part.RECOMPUTED if is_wasted else Part.PRODUCTIVE)
+        if is_stalled:
+            self._book(began, Part.UNKNOWN)
+        elif last.step >= self._abandoned.last_kept(round):
+            self._book(began, TrainingPart.ABANDONED)
+        else:
+            self._book(began, Part.RECOMPUTED if self._open else Part.PRODUCTIVE)
         return began
 
     # ---- setbacks ---------------------------------------------------------------------------------------------
@@ -265,6 +308,7 @@ class Timeline:
     def _roll_back(self, round: RoundHistory) -> None:
         """If a rollback follows `round`, the cost of the setbacks whose steps it abandons stays unknown."""
         if (step := self._abandoned.rolled_back_to.get(round)) is not None:
+            self._is_rolling_back = True
             self._charge(self._cursor)
             for setback in self._open:
                 setback.is_rolled_back = setback.back_at > (round.function, step)
@@ -286,7 +330,8 @@ class Timeline:
         elif self._unresumed is not None and (self._position is not None or is_certain):
             self._unresumed.lost_steps = lost
         if lost and (is_certain or round.step >= 0):
-            self.rollbacks.append(Rollback(at, attempt.header.attempt, round.index, reached, step))
+            number = attempt.header.attempt
+            self.rollbacks.append(Rollback(at, number, round.index, reached, step, self._is_rolling_back))
 
 
 def _is_chosen_step(setback: IncidentCost, attempt: AttemptHistory, step: int) -> bool:
@@ -343,6 +388,21 @@ def started_again_at(attempt: AttemptHistory, round: RoundHistory) -> float | No
         return None
     since = round.progress[-1].at if round.progress else round.began
     return max((at for at in attempt.failovers if since <= at <= failure.at), default=None)
+
+
+def first_step_of(attempt: AttemptHistory) -> int | None:
+    """Return the step after which `attempt` began to train, or None if that is unknown."""
+    for round in attempt.rounds:
+        if samples := attempt.pings(round):
+            return _step_before(round, samples[0].first_step, samples[-1].stride)
+        if round.resume is not None:
+            return round.resume.step
+    return None
+
+
+def _stride(attempt: AttemptHistory) -> int:
+    """Return how many steps `attempt` may have run after its last ping."""
+    return max((sample.stride for sample in attempt.latest.progress[-1:]), default=0)
 
 
 def _step_before(round: RoundHistory, first_step: int, stride: int) -> int:

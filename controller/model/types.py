@@ -52,15 +52,27 @@ class Part(str, Enum):
     UNKNOWN = "unknown"
 
 
-PART_LABELS = {
+class TrainingPart(str, Enum):
+    """What the account of a training tells apart in addition. The values are JSON keys."""
+
+    ABANDONED = "abandoned"
+    """A job's own goodput counts these steps as recomputed."""
+    BETWEEN_JOBS = "between_jobs"
+
+
+AnyPart = Part | TrainingPart
+
+PART_LABELS: dict[AnyPart, str] = {
     Part.PRODUCTIVE: "productive training",
     Part.RECOMPUTED: "recomputed steps",
+    TrainingPart.ABANDONED: "rolled-back steps",
     Part.DETECTION: "detection",
     Part.RESTART: "restart",
     Part.SETUP: "setup and restore",
     Part.CHECKPOINT: "checkpoint stalls",
     Part.STRAGGLER: "straggler loss",
     Part.WAITING: "waiting for resources",
+    TrainingPart.BETWEEN_JOBS: "between jobs",
     Part.UNKNOWN: "unknown",
 }
 
@@ -68,7 +80,7 @@ PART_LABELS = {
 class Span(msgspec.Struct, frozen=True, gc=False):
     """A period of the job. Checkpoint stalls and straggler loss are spread over the training spans."""
 
-    part: Part
+    part: AnyPart
     began: float
     until: float
 
@@ -97,13 +109,17 @@ class StepPoint(msgspec.Struct, frozen=True, gc=False):
 
 
 class Rollback(msgspec.Struct, frozen=True):
-    """Training continued at `at` after `to_step`, although it had reached `from_step`."""
+    """Training continued at `at` after `to_step`, although it had reached `from_step`.
+
+    is_requested: the user has asked for that. Only then do the views call it a rollback.
+    """
 
     at: float
     attempt: int
     round: int
     from_step: int
     to_step: int
+    is_requested: bool = False
 
 
 class Remedy(Enum):
@@ -377,6 +393,9 @@ class JobModel(msgspec.Struct, frozen=True, kw_only=True):
     """What a fault would cost the running round, once that is measured."""
     lost_work: tuple[tuple[float, str], ...] = ()
     """The time and text of each warning that a fault has lost more than the stated risk."""
+    script: str = ""
+    save: str = ""
+    """The script's name and the directory of the durable checkpoints; empty if unknown."""
     remarks: dict[str, str] = {}
     """What a user must know about the result, by topic; see `protocol/remarks.py`."""
 

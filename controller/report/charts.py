@@ -1,13 +1,14 @@
-"""The geometry of the report's charts, which `page.html` draws as SVG. All charts share one time axis.
+"""The geometry of the report's charts, which the templates draw as SVG. A job's charts share one time axis.
 
 Whatever is too dense for the chart's width is merged, so a chart's size does not depend on the job's size or age.
 """
 
+import datetime
 import math
 import time
 from bisect import bisect_right
 from collections import defaultdict
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from itertools import groupby, pairwise
 from statistics import fmean, median_low
@@ -15,7 +16,8 @@ from statistics import fmean, median_low
 from msgspec.structs import replace
 
 from ..history.records import RankTimes
-from ..model.types import JobModel, Part
+from ..model.account import Account
+from ..model.types import PART_LABELS, AnyPart, JobModel, Part
 
 WIDTH, LEFT, RIGHT = 1100, 104, 1088
 """The width of a chart, and the x coordinates of the job's start and end."""
@@ -81,7 +83,7 @@ def _since(model: JobModel, began: float) -> JobModel:
 
 
 def recent_axis(model: JobModel) -> TimeAxis | None:
-    """Return an axis for the last RECENT incidents, if the job has so many that their rollbacks are not visible."""
+    """Return an axis for the last RECENT incidents, if the job has so many that their lost steps are not visible."""
     if len(model.incidents) <= 3 * RECENT or not model.progress:
         return None
     began = model.incidents[-RECENT - 1].began
@@ -115,22 +117,19 @@ class ProgressChart:
         return "".join(f"M{'L'.join(f'{self._x(p.at)} {self._y(p.step)}' for p in points)}h0" for _, points in rounds)
 
     def restarts(self) -> str:
-        """Return a path across each restart that lost no step."""
-        rolled_back = {(each.attempt, each.round) for each in self._model.rollbacks}
+        """Return a path across each restart, at the step that training had reached."""
         return "".join(
             f"M{self._x(old.at)} {self._y(old.step)}H{self._x(new.at)}"
             for old, new in pairwise(self._model.progress)
-            if (old.attempt, old.round) != (new.attempt, new.round) and (new.attempt, new.round) not in rolled_back
+            if (old.attempt, old.round) != (new.attempt, new.round)
         )
 
-    def rollbacks(self) -> str:
-        """Return a path from the last ping before each rollback, along its step, and down to the resumed step."""
-        times = sorted(point.at for point in self._model.progress)
+    def steps_back(self, *, is_requested: bool) -> str:
+        """Return a path from each reached step down to the resumed one, either for rollbacks or for faults."""
         return "".join(
-            f"M{self._x(times[place - 1] if place else each.at)} {self._y(each.from_step)}"
-            f"H{self._x(each.at)}V{self._y(each.to_step)}"
+            f"M{self._x(each.at)} {self._y(each.from_step)}V{self._y(each.to_step)}"
             for each in self._model.rollbacks
-            for place in [bisect_right(times, each.at)]
+            if each.is_requested == is_requested
         )
 
     def dots(self) -> list[tuple[float, float, int]]:
@@ -156,26 +155,74 @@ class ProgressChart:
             markers[-1][1].append(index)
         return markers
 
-    def strip(self) -> dict[Part, str]:
+    def strip(self) -> dict[AnyPart, str]:
         """Return a path for each part. Parts that share a column are stacked by their share of its time."""
         spans = [span for span in self._model.goodput.spans if span.until > self.axis.began]
         width = 1 if len(spans) < 200 else 8
         scale = (RIGHT - LEFT) / self.axis.span_s
-        columns: dict[int, dict[Part, float]] = defaultdict(lambda: dict.fromkeys(Part, 0.0))
+        columns: dict[int, dict[AnyPart, float]] = defaultdict(lambda: dict.fromkeys(PART_LABELS, 0.0))
         for span in spans:
             left, right = (max(at - self.axis.began, 0.0) * scale / width for at in (span.began, span.until))
             for column in range(math.floor(left), min(math.ceil(right), (RIGHT - LEFT) // width)):
                 columns[column][span.part] += min(right, column + 1) - max(left, column)
-        paths: dict[Part, str] = defaultdict(str)
+        paths: dict[AnyPart, str] = defaultdict(str)
         for shares, run in groupby(sorted(columns), lambda each: [round(s, 3) for s in columns[each].values()]):
             places = list(run)
             bottom = float(STRIP_HEIGHT)
-            for part, share in zip(Part, shares, strict=True):
+            for part, share in zip(PART_LABELS, shares, strict=True):
                 if share:
                     top = bottom - share * STRIP_HEIGHT
                     paths[part] += _box(LEFT + places[0] * width, LEFT + (places[-1] + 1) * width, top, bottom)
                     bottom = top
         return paths
+
+
+@dataclass(frozen=True, slots=True)
+class WeekBar:
+    """One week's column. boxes: the path of each cause. is_labelled: its texts fit beside those of its neighbours."""
+
+    monday: datetime.date
+    account: Account
+    x: float
+    top: float
+    boxes: dict[AnyPart, str]
+    is_labelled: bool
+
+
+class WeekChart:
+    """The lost GPU-hours of each week, stacked by cause."""
+
+    TOP = 26
+    LABEL_WIDTH = 58
+    MAX_BAR_WIDTH = 84
+
+    def __init__(self, weeks: Mapping[datetime.date, Account]) -> None:
+        self._weeks = weeks
+        self._high = max(account.lost_hours for account in weeks.values()) or 1.0
+        power = 10.0 ** math.floor(math.log10(self._high / 5))
+        self._tick = next(power * factor for factor in (1, 2, 5, 10) if power * factor * 6 >= self._high)
+
+    def _y(self, hours: float) -> float:
+        return round(BOTTOM - (BOTTOM - self.TOP) * hours / self._high, 1)
+
+    def ticks(self) -> list[Label]:
+        values = (self._tick * place for place in range(int(self._high / self._tick) + 1))
+        return [(self._y(value), f"{value:,.10g}") for value in values]
+
+    def bars(self) -> Iterator[WeekBar]:
+        width = (RIGHT - LEFT) / len(self._weeks)
+        half = min(width * 0.7, self.MAX_BAR_WIDTH) / 2
+        every = math.ceil(self.LABEL_WIDTH / width)
+        for place, (monday, account) in enumerate(self._weeks.items()):
+            x = round(LEFT + (place + 0.5) * width, 1)
+            boxes: dict[AnyPart, str] = {}
+            below = 0.0
+            for part, hours in account.losses.items():
+                if hours > 0:
+                    boxes[part] = _box(x - half, x + half, self._y(below + hours), self._y(below))
+                    below += hours
+            is_labelled = (len(self._weeks) - 1 - place) % every == 0
+            yield WeekBar(monday, account, x, self._y(below), boxes, is_labelled)
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,4 +1,4 @@
-"""Renders a job's model as one HTML page that loads nothing and is complete without scripts.
+"""Renders a job or a training as one HTML page that loads nothing and is complete without scripts.
 
 The template escapes every value. As a second barrier, the page's content security policy allows only its own script.
 """
@@ -6,6 +6,7 @@ The template escapes every value. As a second barrier, the page's content securi
 import base64
 import hashlib
 import time
+from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -14,11 +15,13 @@ import jinja2
 from markupsafe import Markup
 
 from ...protocol.host.grouping import grouped
-from ...protocol.host.text import clip, counted, shortened
+from ...protocol.host.text import clip, counted, plural, shell_word, shortened
 from ..core.state import wording
 from ..log.lines import one_line
+from ..model.build import build_model
+from ..model.training import Training
 from ..model.types import PART_LABELS, Incident, JobModel, Part
-from ..views import restarts, words
+from ..views import accounts, restarts, words
 from ..views.frames import without_own_frames
 from ..views.terminal import incident_cost
 from . import charts
@@ -50,15 +53,72 @@ class IncidentGroup:
 
 def render_page(model: JobModel, version: str, *, all_frames: bool = False) -> str:
     """Return the report on `model`. `version` is perdure's, and `all_frames` keeps its own frames in stacks."""
+    has_heat = any(any(column.work_s) for column in model.heat_map)
+    return _render(
+        "page.html",
+        model,
+        version,
+        lambda attempt: f"{model.quoted_run_dir} --attempt {attempt}",
+        all_frames=all_frames,
+        heat=charts.HeatMap(model, charts.TimeAxis(model.began, model.until)) if has_heat else None,
+        parts=[(part, PART_LABELS[part], model.goodput.seconds[part]) for part in Part],
+        restarts=restarts,
+        last_restarts=model.restarts[-MAX_RESTARTS:],
+    )
+
+
+def render_training_page(training: Training, model: JobModel, version: str, *, all_frames: bool = False) -> str:
+    """Return the report on all jobs of `training`, whose model is `model`."""
+    jobs = [
+        (job, build_model(job.attempts, model.now), training.account(job.began, job.until)) for job in training.jobs
+    ]
+
+    def inspect_arguments(number: int) -> str:
+        attempt = training.attempts[number - 1]
+        return f"{shell_word(str(attempt.run_dir))} --attempt {attempt.header.attempt}"
+
+    return _render(
+        "training.html",
+        model,
+        version,
+        inspect_arguments,
+        all_frames=all_frames,
+        training=training,
+        account=training.account(),
+        accounts=accounts,
+        weeks=charts.WeekChart(training.weeks()),
+        jobs=jobs,
+        incident_counts=Counter(training.attempts[each.attempt - 1].run_dir for each in model.incidents),
+        plural=plural,
+    )
+
+
+def _render(
+    template: str,
+    model: JobModel,
+    version: str,
+    inspect_arguments: Callable[[int], str],
+    *,
+    all_frames: bool,
+    **values: object,
+) -> str:
+    """Fill a template with `values` and all that both pages show. inspect_arguments: those that name an attempt."""
     environment = jinja2.Environment(
-        autoescape=True, undefined=jinja2.StrictUndefined, trim_blocks=True, lstrip_blocks=True, finalize=_visible
+        loader=jinja2.FileSystemLoader(FILES),
+        autoescape=True,
+        undefined=jinja2.StrictUndefined,
+        trim_blocks=True,
+        lstrip_blocks=True,
+        finalize=_visible,
     )
     script = (FILES / "page.js").read_text()
     axis = charts.TimeAxis(model.began, model.until)
-    has_heat = any(any(column.work_s) for column in model.heat_map)
     stack_count = sum(bool(each.detail) + min(len(set(each.stacks.values())), MAX_STACKS) for each in model.incidents)
     limit = min(max(STACK_BUDGET // max(stack_count, 1), STACK_LIMITS[0]), STACK_LIMITS[1])
-    return environment.from_string((FILES / "page.html").read_text()).render(
+    stacks = [
+        list(_stacks(each, limit, inspect_arguments(each.attempt), all_frames=all_frames)) for each in model.incidents
+    ]
+    return environment.get_template(template).render(
         model=model,
         version=version,
         zone=time.strftime("%Z (%z)", time.localtime(model.until)),
@@ -69,19 +129,17 @@ def render_page(model: JobModel, version: str, *, all_frames: bool = False) -> s
         charts=charts,
         progress=charts.ProgressChart(model, axis),
         recent=charts.ProgressChart(model, recent) if (recent := charts.recent_axis(model)) else None,
-        heat=charts.HeatMap(model, axis) if has_heat else None,
-        parts=[(part, PART_LABELS[part], model.goodput.seconds[part]) for part in Part],
+        labels=PART_LABELS,
         total=_group("", model.incidents),
         causes=_groups(model.incidents, lambda each: shortened(each.summary, 200)),
         nodes=_groups(model.incidents, lambda each: each.node),
         max_groups=MAX_GROUPS,
-        stacks=[list(_stacks(each, limit, model.quoted_run_dir, all_frames=all_frames)) for each in model.incidents],
+        stacks=stacks,
         incident_cost=incident_cost,
         counted=counted,
         shortened=shortened,
         words=words,
-        restarts=restarts,
-        last_restarts=model.restarts[-MAX_RESTARTS:],
+        **values,
     )
 
 
@@ -104,7 +162,7 @@ def _groups(incidents: Sequence[Incident], key: Callable[[Incident], str]) -> li
     return sorted(groups, key=lambda group: (-group.count, -(group.cost_s or 0.0)))
 
 
-def _stacks(incident: Incident, limit: int, run_dir: str, *, all_frames: bool) -> Iterator[tuple[str, str]]:
+def _stacks(incident: Incident, limit: int, attempt: str, *, all_frames: bool) -> Iterator[tuple[str, str]]:
     """Yield the title and text of each stack. Ranks with the same stack share one, and the root cause's is first."""
 
     def shown(stack: str) -> str:
@@ -117,5 +175,5 @@ def _stacks(incident: Incident, limit: int, run_dir: str, *, all_frames: bool) -
     for stack, ranks in list(ranks_at.items())[:MAX_STACKS]:
         yield f"Stack of {wording.ranks(sorted(ranks))}", shown(stack)
     if len(ranks_at) > MAX_STACKS:
-        command = f"perdure inspect {run_dir} --attempt {incident.attempt} --round {incident.round}"
+        command = f"perdure inspect {attempt} --round {incident.round}"
         yield f"{counted(len(ranks_at) - MAX_STACKS, 'more stack')}; to see all, run", command

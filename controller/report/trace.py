@@ -14,7 +14,7 @@ from ..model.types import PART_LABELS, JobModel
 from ..views.frames import without_own_frames
 from ..views.words import date_and_time
 
-TRACKS = ("time", "incidents", "rollbacks", "durable checkpoints", "local checkpoints", "controller")
+TRACKS = ("time", "incidents", "steps back", "durable checkpoints", "local checkpoints", "controller")
 STACK_LIMIT = 4000
 
 
@@ -64,7 +64,7 @@ def _periods(model: JobModel) -> Iterator[TraceEvent]:
 
 def _instants(model: JobModel) -> Iterator[TraceEvent]:
     for back in model.rollbacks:
-        yield _event("i", "rollbacks", f"step {back.from_step} to {back.to_step}", back.at, round=back.round)
+        yield _event("i", "steps back", f"step {back.from_step} to {back.to_step}", back.at, round=back.round)
     for each in model.checkpoints:
         yield _event("i", f"{each.tier} checkpoints", f"step {each.step}", each.at or model.began, bytes=each.nbytes)
     for move in model.moves:

@@ -58,9 +58,9 @@ def literal(text: str, style: str = "") -> Text:
     return Text(one_line(text), style=style)
 
 
-def unwrapped(text: str) -> Text:
+def unwrapped(text: str, style: str = "") -> Text:
     """Return a line that only the terminal wraps, so that a command in it can be copied."""
-    return Text(one_line(text), no_wrap=True, overflow="ignore")
+    return Text(one_line(text), style=style, no_wrap=True, overflow="ignore")
 
 
 def state_style(state: HealthState) -> str:

@@ -51,7 +51,8 @@ def test_jobs_are_listed_oldest_first_with_the_values_of_status(jobs, capsys):
     job("a")
     code, out, err = jobs()
     assert (code, err) == (0, "")
-    assert [line.split()[:2] for line in out.splitlines()[1:]] == [["z", "completed"], ["a", "unresponsive"]]
+    rows = [line.split()[:2] for line in out.splitlines() if "perdure-runs/" in line]
+    assert rows == [["z", "completed"], ["a", "unresponsive"]]
     first = json.loads(jobs("--json")[1])["jobs"][0]
     main(["status", first["run_dir"], "--json"])
     status = json.loads(capsys.readouterr().out)
