@@ -43,7 +43,7 @@ from ..reports.spares import SpareMode
 from ..reports.stacks import DumpedStacks, DumpStacks
 from ..reports.standby import StandbyCost, StandbyHistory
 from ..settings import Settings
-from ..skips import Skip, SkipOptions
+from ..skips import Skip, SkipOptions, SkipRange
 from .log_line import LogLine
 
 RANK_MESSAGE_LIMIT = 131_072
@@ -297,6 +297,7 @@ class Enter(msgspec.Struct, frozen=True, tag="enter", omit_defaults=True):
     parts_off: tuple[OptionalPart, ...] = ()
     """The optional parts that were switched off before this round."""
     skips: tuple[Skip, ...] = ()
+    skip_ranges: tuple[SkipRange, ...] = ()
     """The steps that Megatron skips."""
     rollback_base: int | None = None
     """See `RollbackOrder.base`."""

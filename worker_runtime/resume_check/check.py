@@ -462,8 +462,9 @@ class RoundCheck:
 
     def _conditions(self, recorder: "Recorder") -> Conditions:
         enter = self._enter
+        skipped = tuple((each.first, each.last) for each in enter.skip_ranges)
         return Conditions(
-            enter.world_size, enter.original_attempt_id, *_hash_program(), *recorder.kernels(), self._edition
+            enter.world_size, enter.original_attempt_id, *_hash_program(), *recorder.kernels(), self._edition, skipped
         )
 
     # ---- a resume that may be proven wrong ------------------------------------------------------------------------

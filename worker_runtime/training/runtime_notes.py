@@ -4,7 +4,7 @@ from ...checkpoint_io.state.kinds import ResizingState
 from ...checkpoint_io.state.objects.iterators import is_iterator
 from ...protocol.reports.round_progress import Pass
 from ...protocol.reports.spares import SpareMode
-from ...protocol.skips import OWN_STEPS_LIMIT, Experiment, Skip, SkipOptions, is_inherited
+from ...protocol.skips import OWN_STEPS_LIMIT, Experiment, Skip, SkipOptions, SkipRange, is_inherited
 from ..identity.output_directory import is_placeholder, note_training, refusal_in
 from ..identity.record import current as current_run
 from ..rank.entry import Caller, restartable, run_in_rounds
@@ -41,6 +41,7 @@ __all__ = [
     "ResizingState",
     "Skip",
     "SkipOptions",
+    "SkipRange",
     "SpareMode",
     "current_run",
     "cycle_of",

@@ -18,6 +18,7 @@ Rules:
 8. If Megatron writes the durable checkpoints, the ledger lacks them. The ranks then find the checkpoint by its step, as
    a `RollbackOrder` tells them, and record the rollback in Megatron's directory once it has taken effect. The
    training's record, if there is one, abandons the standby and local checkpoints.
+9. The ranges of `--skip` are part of the pending rollback, so they take effect and are undone with it.
 """
 
 from msgspec.structs import replace
@@ -29,12 +30,13 @@ from ....protocol.log_events.checkpoints import RollbackEvent
 from ....protocol.training import Rollback, new_attempt_id
 from ..policies.moves import plans
 from ..policies.nodes import move_conditions
+from ..policies.results import skips
 from ..saves import retention
 from ..saves.after_fault import carried_writes
 from ..saves.resume import rollback
 from ..saves.tiers import untracked
 from ..saves.trust import quarantine
-from ..state import wording
+from ..state import failed_step, wording
 from ..state.blame import RootCause
 from ..state.job_state import JobState
 from ..state.operator import PendingRequest, RequestPhase
@@ -47,6 +49,8 @@ from . import planned_restart, planning, requested_steps
 
 SLOWEST_READ = 10_000_000
 """The bytes per second and rank that the deadlines allow for, beside their timeouts. All ranks share the storage."""
+SLOWEST_SKIP_S = 10.0
+"""The seconds that the deadline allows for each skipped step, whose batch the ranks still read."""
 
 
 def advance(job: JobState, pending: PendingRequest) -> bool:
@@ -65,7 +69,7 @@ def advance(job: JobState, pending: PendingRequest) -> bool:
 def _leave_queue(job: JobState, pending: PendingRequest) -> bool:
     """Refuse a queued rollback, search for its checkpoint, have that verified, save the present step, or go back."""
     step = pending.request.step
-    if why := _refusal(job, step):
+    if why := _refusal(job, step) or skips.range_refusal(job, pending.request):
         return job.conclude(pending, why)
     if obstacle := _obstacle(job, pending):
         if job.now < pending.until:
@@ -213,18 +217,21 @@ def _roll_back(job: JobState, pending: PendingRequest, base: CheckpointRecord | 
     read_s = _read_limit_s(job, base)
     training.before_rollback = (training.record and training.record.pending, training.rollbacks, job.saves.suspicions)
     training.first_round = next_round
+    ranges = training.skip_ranges()
     if base is None:
         _leave_frameworks_branch(job, step)
     else:
         pending.needs_checkpoint = not base.durable_is_good or bool(job.former_directory(base.save))
         training.framework_rollback = None
         _renew_attempt_id(job, step, base.save.attempt_id, is_frameworks=False)
+    skips.add_to_rollback(job, pending.request, ranges)
     _forget_abandoned_steps(job, step)
     job.budget.go_back(step, next_round)
     job.retries.go_back()
     pending.first_save = SaveId(step, job.attempt_id, next_round)
     pending.move_to(RequestPhase.RESTARTING)
-    pending.wait(job.now, job.settings.barrier_timeout + job.settings.startup_timeout + read_s)
+    skip_s = SLOWEST_SKIP_S * (failed_step.next_step(job, step) - step - 1)
+    pending.wait(job.now, job.settings.barrier_timeout + job.settings.startup_timeout + read_s + skip_s)
     job.log(RollbackEvent(f"{pending.title}: abandoning all steps after step {step}", step=step))
     job.touch_all()
 
@@ -326,7 +333,8 @@ def _take_effect(job: JobState, pending: PendingRequest) -> None:
     present = "the step that the job had reached could not be saved"
     if pending.present_step is not None:
         present = f"step {pending.present_step} is saved, and exempt from most_recent_k"
-    pending.note_applied(f"{done}, and round {round.index} {resumed}; {present}")
+    skipped = skips.announce_ranges(job, pending.request)
+    pending.note_applied(f"{done}, and round {round.index} {resumed}{skipped}; {present}")
     if pending.needs_checkpoint:
         pending.move_to(RequestPhase.QUEUED)
     else:

@@ -1,5 +1,6 @@
 """Finds the step in which a round has failed. Ranks report only the steps that they have finished in the round."""
 
+from ....protocol.skips import SkipRange, merged
 from .job_state import JobState
 
 
@@ -31,8 +32,10 @@ def next_step(job: JobState, after_step: int) -> int:
         skips = (skip for skip in job.training.skips if skip.function == job.completed)
         skipped |= {skip.step for skip in skips if not skip.is_withdrawn}
     step = after_step + 1
-    while step in skipped:
-        step += 1
+    single = (SkipRange(each, each) for each in skipped)
+    for each in merged([*single, *job.training.skip_ranges(job.completed)]):
+        if step in each.steps:
+            return each.last + 1
     return step
 
 

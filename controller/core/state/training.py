@@ -7,7 +7,7 @@ from ....protocol.arguments import Arguments
 from ....protocol.checkpoints import SaveId, SaveReport
 from ....protocol.divergence import Divergence, LossReport
 from ....protocol.remarks import Remarks
-from ....protocol.skips import Skip
+from ....protocol.skips import Skip, SkipRange
 from ....protocol.training import Leftover, Rollback, TrainingRecord, TrainingScan
 from .roster import AgentRecord
 from .saves import CheckpointRecord, Suspicions
@@ -128,6 +128,10 @@ class TrainingState(msgspec.Struct):
         if rollback is None or rollback.is_recorded:
             return None
         return rollback
+
+    def skip_ranges(self, function: int = 0) -> tuple[SkipRange, ...]:
+        """Return the ranges that this attempt skips in a resilient function. Only the first can be rolled back."""
+        return self.record.own_skip_ranges if self.record and function == 0 else ()
 
     @property
     def repeating(self) -> tuple[int, ...]:

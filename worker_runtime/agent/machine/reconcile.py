@@ -282,6 +282,7 @@ def enter_message(local: LocalSlot, assignment: SlotAssignment, directive: Direc
         function=directive.completed,
         doubted=directive.doubted,
         skips=directive.skips,
+        skip_ranges=directive.skip_ranges,
         rollback_base=directive.orders.rollback.base if directive.orders else None,
         chaos=tuple(fault for fault in directive.chaos if fault.rank_in(directive.world_size) == assignment.rank),
         given=directive.given,

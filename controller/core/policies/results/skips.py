@@ -1,4 +1,4 @@
-"""Decides which steps a Megatron training skips, because their batches give a wrong result on any device.
+"""Decides which steps a Megatron training skips: those that are wrong on any device, and an operator's ranges.
 
 Rules:
 1. Only the user can allow a skip: with `skip_bad_batches`, or with Megatron-LM's tracker file, which has no limit.
@@ -9,17 +9,20 @@ Rules:
 4. Skips belong to the training, so later jobs and rollbacks keep them. A job without a training's record passes them
    to its next attempt. Only `skip_bad_batches=0` ignores them.
 5. Another experiment that starts over in the same `save` has other batches or weights, so it discards the skips.
+6. The ranges of `perdure rollback --skip` are the user's own decision, so only rule 5 applies to them. A later `--skip`
+   replaces what they have after its checkpoint. A rollback without that option keeps them.
 """
 
 from msgspec.structs import replace
 
+from .....protocol.control.operator_request import OperatorRequest
 from .....protocol.error_texts import is_rejected_by_megatron
 from .....protocol.faults import Fault
 from .....protocol.host.text import counted, plural
 from .....protocol.log_events.faults import SkipEvent
 from .....protocol.log_events.job import SettingsEvent
 from .....protocol.remarks import Topic
-from .....protocol.skips import Skip, SkipOptions, is_inherited
+from .....protocol.skips import Skip, SkipOptions, SkipRange, after, describe, is_inherited, merged, up_to
 from ...state import failed_step
 from ...state.diagnoses import Case, CaseKey, Diagnosis
 from ...state.job_state import JobState
@@ -39,7 +42,11 @@ def on_options(job: JobState, options: SkipOptions) -> None:
     _discard_other_experiments(job, options)
     _update_remark(job)
     if is_first and Topic.SKIPPED_STEPS in job.training.remarks:
-        job.log(SkipEvent(job.training.remarks[Topic.SKIPPED_STEPS], level="warning", steps=_skipped_steps(job)))
+        _log_remark(job, _skipped_steps(job))
+
+
+def _log_remark(job: JobState, steps: list[int]) -> None:
+    job.log(SkipEvent(job.training.remarks[Topic.SKIPPED_STEPS], level="warning", steps=steps))
 
 
 def _discard_other_experiments(job: JobState, options: SkipOptions) -> None:
@@ -53,6 +60,14 @@ def _discard_other_experiments(job: JobState, options: SkipOptions) -> None:
     kept = tuple(filter(is_kept, job.training.skips))
     if kept != job.training.skips:
         job.training.set_skips(kept)
+        job.touch_all()
+    record = job.training.record
+    if record is None or job.completed:
+        return
+    is_new_start = options.is_new_start
+    ranges = [each for each in record.skip_ranges if is_inherited(each, options.experiment, is_new_start=is_new_start)]
+    if len(ranges) < len(record.skip_ranges):
+        job.training.revise(record, skip_ranges=tuple(ranges))
         job.touch_all()
 
 
@@ -79,7 +94,7 @@ def skip(job: JobState, key: CaseKey, case: Case) -> bool:
     new = Skip(key.step, key.rank, job.completed, experiment=options.experiment)
     job.training.set_skips((*job.training.skips, new))
     _update_remark(job)
-    same = _without_perdure(options, _skipped_steps(job))
+    same = _without_perdure(job, options)
     text = f"skipping step {key.step}, because two devices have rejected its result; {same}"
     job.log(SkipEvent(text, level="warning", steps=[key.step]))
     job.budget.refund()
@@ -110,25 +125,86 @@ def _skipped_steps(job: JobState) -> list[int]:
     return sorted(skip.step for skip in of_next_round(job) if not skip.is_withdrawn)
 
 
+def _ranges(job: JobState) -> tuple[SkipRange, ...]:
+    return job.training.skip_ranges(job.completed)
+
+
 def _count(job: JobState) -> int:
     return sum(not skip.is_withdrawn for skip in job.training.skips)
 
 
-def _without_perdure(options: SkipOptions, steps: list[int]) -> str:
+def _override(job: JobState, options: SkipOptions, *further_steps: int) -> str:
+    return options.override([*_skipped_steps(job), *further_steps], _ranges(job))
+
+
+def _without_perdure(job: JobState, options: SkipOptions) -> str:
     if options.works_alone:
-        return f"without perdure, {options.override(steps)} gives the same training"
+        # The job may have returned to a checkpoint that has trained on a part of a range.
+        effect = "skips the same steps" if _ranges(job) else "gives the same training"
+        return f"without perdure, {_override(job, options)} {effect}"
     return "without perdure, Megatron may not skip correctly with this pipeline"
 
 
 def _update_remark(job: JobState) -> None:
     options = job.script.skip_options
-    steps = _skipped_steps(job)
-    if options is not None and steps:
-        which = f"{plural(len(steps), 'step')} {', '.join(map(str, steps))}"
-        same = _without_perdure(options, steps)
-        job.training.remarks[Topic.SKIPPED_STEPS] = f"the training skips the bad batch of {which} ({same})"
-    elif not _count(job):
+    skipped: list[str] = []
+    if steps := _skipped_steps(job):
+        skipped.append(f"the bad batch of {plural(len(steps), 'step')} {', '.join(map(str, steps))}")
+    if ranges := _ranges(job):
+        skipped.append(f"{describe(ranges)} on request")
+    if options is not None and skipped:
+        same = _without_perdure(job, options)
+        job.training.remarks[Topic.SKIPPED_STEPS] = f"the training skips {', and '.join(skipped)} ({same})"
+    elif not _count(job) and not job.training.skip_ranges():
         job.training.remarks.pop(Topic.SKIPPED_STEPS, None)
+
+
+# ---- an operator's ranges -------------------------------------------------------------------------------------
+
+
+def range_refusal(job: JobState, request: OperatorRequest) -> str:
+    """Return why the job cannot skip the ranges of a rollback, or an empty string."""
+    options = job.script.skip_options
+    if not request.skip_ranges:
+        return ""
+    if options is None and job.script.is_megatron:
+        needs = "that needs megatron-core 0.19 or newer, and no sequence_packing_scheduler"
+        return f"--skip: Megatron has not begun to train yet, or cannot skip a step ({needs}); nothing has changed"
+    if options is None:
+        fix = "leave the batches out in the script; see docs/training.md#a-loss-spike"
+        return f"--skip works only for a Megatron training, so nothing has changed: {fix}"
+    if job.settings.save is None or job.training.record is None:
+        fix = "stop it, and start it with Megatron's directory as --save"
+        return f"--skip: the job keeps no record of the training for its later jobs, so nothing has changed: {fix}"
+    for each in request.skip_ranges:
+        if each.first <= request.step:
+            fix = f"begin it at {request.step + 1} or later, or go back to an earlier checkpoint"
+            return f"--skip {each} does not lie after step {request.step}: {fix}"
+        if each.last >= options.last_step:
+            why = "without which Megatron may save no final checkpoint"
+            return f"--skip {each} does not end before the last step, {options.last_step}, {why}: end it earlier"
+    return ""
+
+
+def add_to_rollback(job: JobState, request: OperatorRequest, ranges: tuple[SkipRange, ...]) -> None:
+    """Apply rule 6 to the rollback that has just become pending. ranges: those of the attempt until now"""
+    record = job.training.record
+    options = job.script.skip_options
+    if record is None or record.pending is None:
+        return
+    if request.skip_ranges and options is not None:
+        together = merged([*up_to(ranges, request.step), *request.skip_ranges])
+        ranges = tuple(replace(each, experiment=options.experiment) for each in together)
+    job.training.record = replace(record, pending=replace(record.pending, skip_ranges=ranges))
+
+
+def announce_ranges(job: JobState, request: OperatorRequest) -> str:
+    """Log the ranges of a rollback that takes effect. Return a suffix for its answer, with all that lie ahead."""
+    _update_remark(job)
+    if request.skip_ranges and Topic.SKIPPED_STEPS in job.training.remarks:
+        _log_remark(job, [])
+    ahead = after(_ranges(job), request.step)
+    return f"; the training skips {describe(ahead)}" if ahead else ""
 
 
 # ---- advice for a job that ends -------------------------------------------------------------------------------
@@ -142,7 +218,7 @@ def advice_for_step(job: JobState, step: int) -> str:
         return ""
     remedies: list[str] = []
     if options.works_alone:
-        remedies.append(f"skip it with {options.override([*_skipped_steps(job), step])}")
+        remedies.append(f"skip it with {_override(job, options, step)}")
     if not limit and not options.has_tracker:
         remedies.append(f"add --skip-bad-batches {_count(job) + 1}, which first repeats the step on another device")
     elif limit and _count(job) >= limit:
@@ -165,4 +241,4 @@ def advice_for_batch(job: JobState, step: int) -> str:
     options = job.script.skip_options
     if options is None or not options.works_alone or step >= options.last_step > 0:
         return ""
-    return f"; if the batch of step {step} is bad, skip it with {options.override([*_skipped_steps(job), step])}"
+    return f"; if the batch of step {step} is bad, skip it with {_override(job, options, step)}"

@@ -84,7 +84,8 @@ def take_effect(record: TrainingRecord) -> TrainingRecord:
     if (pending := record.pending) is None:
         return record
     earlier = (rollback for rollback in record.rollbacks if rollback.attempt_id <= pending.base_attempt_id)
-    return replace(record, rollbacks=(*earlier, pending)[-ROLLBACKS_KEPT:], pending=None, is_step_used=True)
+    rollbacks = (*earlier, replace(pending, skip_ranges=()))[-ROLLBACKS_KEPT:]
+    return replace(record, rollbacks=rollbacks, pending=None, is_step_used=True, skip_ranges=record.own_skip_ranges)
 
 
 def undo(job: JobState, pending: PendingRequest, why: str) -> bool:
