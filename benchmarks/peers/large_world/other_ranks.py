@@ -6,6 +6,7 @@ rank 0 is the slowest rank in every part.
 
 import os
 import sys
+import threading
 import time
 from datetime import timedelta
 from functools import partial
@@ -30,6 +31,9 @@ CONNECT_S = 600.0
 GLOO_TIMEOUT = timedelta(seconds=30)
 """How long a real gloo group would look for its other members, which do not exist."""
 STORE_REQUESTS = ("set", "get", "add", "check", "wait", "append", "compare_set", "multi_get", "multi_set", "delete_key")
+
+comparing = threading.Lock()
+"""Held during a comparison of checksums. A checkpoint does not wait for one that takes too long."""
 
 
 def use_fake_backend() -> None:
@@ -107,6 +111,13 @@ def arrive_first(meter: Meter, world_size: int, pieces: int) -> None:
     ReplicaFinder._exchange = meter.timing("checksums_us", ReplicaFinder._exchange)
     precede(ReplicaFinder, "_exchange", partial(_list_checksums, pieces))
     precede(Exchange, "distinct", _send_same_value)
+    compare = ReplicaFinder._exchange
+
+    def compare_with_lock(*args):
+        with comparing:
+            return compare(*args)
+
+    ReplicaFinder._exchange = compare_with_lock
 
 
 def _meet(ranks, store, world_size):

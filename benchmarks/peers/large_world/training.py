@@ -79,6 +79,7 @@ class Parts(Callback):
         if step in PARTS and not is_restart:
             part, event = PARTS[step]
             wait_for(lambda: event is None or is_logged(event, step))
+            wait_for(lambda: not other_ranks.comparing.locked())
             end_part(part)
         if step == fault_step and not is_restart:
             events.emit("fault", step=step)
