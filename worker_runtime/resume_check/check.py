@@ -93,6 +93,8 @@ class RoundCheck:
         """A training has ended in this round, and no other has begun."""
         self.has_external_loader = False
         """See `ResumeCheck`."""
+        self.has_new_rates = False
+        """The load has replaced the checkpoint's learning rates with the configured ones."""
         self._file: RecordFile | None = None
         self._recorder: Recorder | None = None
         self._hooks = ExitStack()
@@ -212,7 +214,7 @@ class RoundCheck:
             self._report = ResumeCheck(self._enter.round, step, is_final=False)
             self._evidence = Evidence(is_final=False)
             if checkpoint is not None and self._file is not None:
-                self._entry = self._file.find(checkpoint)
+                self._entry = self._comparable(self._file.find(checkpoint))
         elif self._report is not None and self._weighed_steps:  # the trainer goes back by itself
             self._entry = None
         if not RESUME_CHECK.has_failed:
@@ -220,6 +222,14 @@ class RoundCheck:
             self._hooks.callback(self._recorder.close)
             if self._entry is not None:
                 self._recorder.needs_loaded = any(record.batches for record in self._entry.steps)
+
+    def _comparable(self, entry: Entry | None) -> Entry | None:
+        """Leave out the steps that had other rates on purpose. Within an edition, new rates would be lost state."""
+        if entry is None or not self.has_new_rates:
+            return entry
+        if self._edition and entry.conditions.edition == self._edition:
+            return entry
+        return replace(entry, steps=[])
 
     @_guarded
     def note_batch(self, batch: object) -> None:

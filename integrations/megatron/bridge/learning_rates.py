@@ -14,6 +14,7 @@ from typing import Any
 
 from ....protocol.patching.patches import Call, Patches
 from ....worker_runtime import Round
+from ....worker_runtime.resume_check.check import current_check
 from ....worker_runtime.training.job_requests import refuse_script
 
 OPTIMIZERS = "megatron.core.optimizer.optimizer"
@@ -34,7 +35,6 @@ def follow_configured_rates(patches: Patches, round: Round, config: Any) -> None
     keys: Sequence[str] = getattr(sys.modules.get(OPTIMIZERS), "param_group_identifier_keys", ())
     if not keys:
         return
-    logged: set[str] = set()
 
     def before_load(call: Call) -> None:
         state = call.get(1, "state_dict")
@@ -42,13 +42,13 @@ def follow_configured_rates(patches: Patches, round: Round, config: Any) -> None
         if not saved:  # Megatron-FSDP stores its groups by parameter, and matches none
             return
         built = call.args[0].optimizer.param_groups
-        if config.scheduler.override_opt_param_scheduler:
-            change = take_rates(built, saved, keys)
-            if change and change not in logged and round.rank == 0:
-                logged.add(change)
-                round.log(f"Bridge continues with another learning rate, and keeps the optimizer's state: {change}")
-        else:
+        check = current_check()
+        if not config.scheduler.override_opt_param_scheduler:
             refuse_other_rates(built, saved, keys)
+        elif change := take_rates(built, saved, keys):
+            if round.rank == 0 and not check.has_new_rates:  # a model with experts has several optimizers
+                round.log(f"Bridge continues with another learning rate, and keeps the optimizer's state: {change}")
+            check.has_new_rates = True
 
     for module, names in LOADERS.items():
         for name in names:

@@ -3,6 +3,7 @@
 import pytest
 
 from perdure.integrations.megatron.bridge.learning_rates import refuse_other_rates, take_rates
+from perdure.protocol.exit_codes import ExitCode
 from perdure.worker_runtime.training.job_requests import ScriptRefused
 
 from ...faults.operator_commands import begin, outcome
@@ -107,9 +108,9 @@ def lowered_after(plain, tmp_path):
 @pytest.mark.fault
 @pytest.mark.xdist_group("bridge")
 @pytest.mark.parametrize("writer", [in_release({}), in_release(BRIDGES)], ids=["perdure", "bridge"])
-def test_a_reloaded_rate_lasts_through_a_rollback_and_a_fault(pretrain, lowered_after, tmp_path, writer):
+def test_a_reloaded_rate_lasts_through_a_rollback_a_fault_and_a_requeue(pretrain, lowered_after, tmp_path, writer):
     set_rate(tmp_path / "home", HIGH)
-    faults = [*holds(5, 6, 7), "barrier:9", "kill:1:9"]
+    faults = [*holds(5, 6, 7, 9), "barrier:8", "kill:1:8"]
     given = options("dp", faults, train=SHORT, checkpoint=writer | {"save_interval": 3})
     job = pretrain(given, script=SCRIPT, standby_interval=1)
     wait_before(job, 5)
@@ -123,12 +124,19 @@ def test_a_reloaded_rate_lasts_through_a_rollback_and_a_fault(pretrain, lowered_
     wait_before(job, 7)
     set_rate(job.home, HIGH)  # only a reload applies an edit
     save(job, 7, 3, action="rollback")
-    assert job.wait_end(DEADLINE_S) == 0, job.output()
-    assert resumed_from(job) == [0, 5, 3, 8]
-    assert {rate for _, rate in rates(job)[5:]} == {LOW}
-    assert weights(job) == lowered_after(3)
+    wait_before(job, 9)
+    job.signal_agent()
+    job.wait_log("stop_step", "step 9", deadline_s=DEADLINE_S)
+    release(job, 9)
+    assert job.wait_end(DEADLINE_S) == ExitCode.TERMINATED, job.output()
     assert f"optimizer.lr is {LOW}, and the checkpoint has {HIGH}" in job.output()
     assert "exact" not in job.output().splitlines()[-1]
+
+    job = pretrain(given, script=SCRIPT, standby_interval=1, run_dir=job.run_dir)
+    assert job.wait_end(DEADLINE_S) == 0, job.output()
+    assert resumed_from(job) == [0, 5, 3, 7, 9]
+    assert {rate for _, rate in rates(job)[5:]} == {LOW}
+    assert weights(job) == lowered_after(3)
 
 
 @pytest.mark.fault

@@ -76,6 +76,18 @@ def test_other_files_another_world_and_a_rejected_step_give_no_evidence(trainer,
     assert trainer.reports[-1].evidence.is_final
 
 
+@pytest.mark.parametrize(("edition", "comparison"), [(1, "OTHER_RATES"), (2, "NO_RECORD"), (None, "NO_RECORD")])
+def test_rates_that_the_load_has_replaced_are_excused_only_in_another_edition(
+    trainer, set_edition, edition, comparison
+):
+    set_edition(edition)
+    with resumed_round(trainer) as check:
+        check.has_new_rates = True
+        check.begin(3, SAVED)
+        trainer.step(4, rate=0.5)
+    assert (trainer.reports[-1].comparison.name, trainer.reports[-1].doubt) == (comparison, "")
+
+
 def resumed_round(trainer):
     trainer.reports.clear()
     trainer.model.load_state_dict(trainer.saved[0])
