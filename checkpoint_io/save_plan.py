@@ -76,6 +76,7 @@ class SaveFacts:
         settings: The checkpoint settings that apply to the step.
         due: The tiers whose intervals are due, the local one first.
         is_dispensable: The step is due, but the user has not asked for this very step on the tier that stores the work.
+        is_milestone: `save_retain_interval` keeps the checkpoint, so no later one makes up for it.
         is_last: The trainer has passed `last=True`.
         is_stopping: The job stops after the step, or may do so.
         required: Why the step must be saved although the job goes on, such as an operator's request.
@@ -88,6 +89,7 @@ class SaveFacts:
     settings: "CheckpointSettings"
     due: Sequence[Tier] = ()
     is_dispensable: bool = False
+    is_milestone: bool = False
     is_last: bool = False
     is_stopping: bool = False
     required: SaveReason | None = None
@@ -131,7 +133,7 @@ def plan_save(facts: SaveFacts) -> SavePlan:
     if facts.is_standby:
         return _plan_standby(facts)
     # A precaution may be skipped and is deleted soon, so a step that is needed gets an ordinary checkpoint.
-    if facts.is_precaution and not facts.is_needed:
+    if facts.is_precaution and not facts.is_needed and not facts.is_milestone:
         return _plan_precaution(facts)
     reason = _reason(facts)
     tiers = _tiers(facts)
@@ -205,7 +207,7 @@ def _all_tiers(facts: SaveFacts) -> tuple[Tier, ...]:
 def _when_busy(facts: SaveFacts, tiers: Sequence[Tier]) -> WhenBusy:
     if facts.is_needed:
         return WhenBusy.SUPERSEDE
-    if facts.settings.on_busy == "wait":
+    if facts.settings.on_busy == "wait" or facts.is_milestone:
         return WhenBusy.WAIT
     if Tier.DURABLE in tiers and facts.settings.non_persistent_save_interval == "auto":
         return WhenBusy.WAIT_FOR_LOCAL

@@ -42,6 +42,7 @@ class CheckpointSettings(msgspec.Struct, frozen=True):
     standby_interval: int | Literal["auto"] | None = DEFAULTS.standby_interval
     rescue: Literal["auto", "on", "off"] = DEFAULTS.rescue
     is_untracked: bool = False
+    save_retain_interval: int | None = DEFAULTS.save_retain_interval
 
     @property
     def save_is_total(self) -> bool:

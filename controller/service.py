@@ -511,6 +511,7 @@ class Controller:
             commands.sort(key=lambda command: type(command) is Log)
         for command in commands:
             self._execute(command)
+        self._exporter.announce(self._memory.job.state.saves.notices)
         if not is_last:
             self._monitor.decided(events, commands, decided_at)
 

@@ -30,11 +30,13 @@ from ..directory.commit import commit, mark_certified, mark_extra, mark_to_keep,
 from ..directory.prune import prune
 from ..fetch.shard_copy import fetch_shard
 from ..format.commit_files import OnDiffering
-from ..format.marks import BAD, EXTRA, KEEP
+from ..format.keep_mark import CheckpointKept
+from ..format.marks import BAD, EXTRA, KEEP, mark_bad
 from ..format.names import committed_name, local_name, local_save
 from ..format.shards import read_sidecar, save_id_in
 from ..storage.commits.rename.delete import delete_unwanted
 from ..storage.commits.stores import checkpoint_store
+from ..storage.commits.tracker import point_tracker
 from ..storage.interface import Guard, unguarded
 from ..storage.location import Location, location_of, storage
 from .shard_copy import copy_shard
@@ -122,11 +124,21 @@ def _commit(
         is_extra=is_extra,
     )
     if manifest.save == order.save:
-        return (committed,)
+        return (*_unmarked(root, order), committed)
     directory = committed_directory(root, manifest.save)
     is_kept = (directory / KEEP).exists()
     other = replace(committed, function=manifest.function or 0, is_kept=is_kept, is_extra=(directory / EXTRA).exists())
     return (other, *failures((order,), begin.node, f"{manifest.save} was committed first"))
+
+
+def _unmarked(root: Location, order: CommitOrder) -> list[SaveReport]:
+    """Report those of the kept checkpoints that have lost their mark."""
+    reports: list[SaveReport] = []
+    for save in order.kept:
+        with suppress(OSError):  # a later commit looks again
+            if not (committed_directory(root, save) / KEEP).exists():
+                reports.append(SaveReport(save, SaveEvent.UNMARKED, Tier.DURABLE))
+    return reports
 
 
 def _prune(order: Prune, begin: Begin, warn: Warn, guard: Guard) -> SaveReport:
@@ -138,12 +150,26 @@ def _prune(order: Prune, begin: Begin, warn: Warn, guard: Guard) -> SaveReport:
         root = _durable_root(order, begin)
         node = ""
     was_committed = _is_committed(root, order)
-    if problems := "; ".join(prune(root, order.save, order.tier, node, warn=warn, guard=guard)):
+    try:
+        problems = "; ".join(prune(root, order.save, order.tier, node, warn=warn, guard=guard))
+    except CheckpointKept as kept:
+        if order.is_distrusted:
+            _mark_instead(root, kept.args[0], warn, guard)
+        return SaveReport(order.save, SaveEvent.KEPT, order.tier)
+    if problems:
         if not was_committed or _is_committed(root, order):
             raise OrderFailed(problems)
         # The controller may withdraw a deletion that it has no answer to, and count on the checkpoint again.
         warn(f"{order.save} is deleted, but some of its files remain: {problems}")
     return SaveReport(order.save, SaveEvent.PRUNED, order.tier, node=node)
+
+
+def _mark_instead(root: Location, directory: Location, warn: Warn, guard: Guard) -> None:
+    """Keep later jobs from resuming from a kept checkpoint that this job has discarded."""
+    guard()
+    mark_bad(directory, "its job has discarded it, and it stays only because it is kept")
+    point_tracker(checkpoint_store(root), guard=guard)
+    warn(f"{directory} is marked as bad instead of being deleted, because it is kept")
 
 
 def _is_committed(root: Location, order: Prune) -> bool:

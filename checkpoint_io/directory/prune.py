@@ -12,6 +12,7 @@ from pathlib import Path
 from ...protocol.checkpoints import SaveId, Tier
 from ...protocol.host.files import delete_tree
 from ...protocol.host.notes import Warn
+from ..format.keep_mark import CheckpointKept
 from ..format.names import local_name
 from ..storage.commits.rename.delete import finish_deletions
 from ..storage.commits.stores import checkpoint_store
@@ -28,6 +29,8 @@ def prune(
     root: the tier's directory.
     warn: called if the tracker file could not be updated. The checkpoint is deleted regardless.
     guard: called immediately before each change to the durable tier, which it prevents by raising.
+
+    Raises CheckpointKept if the durable checkpoint has the mark KEEP.
     """
     if tier is Tier.LOCAL:
         return _prune_local(Path(str(root), node), save)
@@ -35,7 +38,12 @@ def prune(
     is_untracked = False
     with suppress(OSError):  # the update after the deletion reports what is wrong
         is_untracked = untrack_only_checkpoint(root, save, guard)
-    deletion = store.delete(save, guard)
+    try:
+        deletion = store.delete(save, guard)
+    except CheckpointKept:
+        if is_untracked:
+            point_tracker(store, guard=guard)
+        raise
     try:
         # Another checkpoint may have been committed while the tracker files were removed.
         if is_untracked or (deletion.may_be_tracked and read_tracker(root) == save.step):

@@ -4,6 +4,7 @@ import re
 from collections.abc import Collection
 
 from ...protocol.host.files import is_leftover
+from .keep_mark import DELETING
 from .marks import KEEP, QUARANTINED, judgements_among
 from .names import BUNDLE, DCP_METADATA, MANIFEST, MCORE_METADATA
 from .side_files import is_side_file_copy
@@ -29,4 +30,4 @@ def others_among(names: Collection[str]) -> list[str]:
 
 def _is_temporary(name: str) -> bool:
     is_unfinished_shard = _RANK_FILE.fullmatch(name.removeprefix(".").removesuffix(".tmp")) is not None
-    return is_unfinished_shard or is_leftover(name)
+    return is_unfinished_shard or is_leftover(name) or name.startswith(DELETING)

@@ -253,6 +253,7 @@ class Saver:
             settings=self.pipeline.settings_of(step),
             due=schedule.tiers(step),
             is_dispensable=is_precaution or schedule.is_dispensable(step),
+            is_milestone=schedule.is_milestone(step),
             is_last=last,
             is_stopping=orders.is_last(step),
             required=orders.required_reason(step),

@@ -4,7 +4,7 @@ from collections.abc import Iterable, Sequence
 from functools import partial
 from time import monotonic
 
-from ...protocol.checkpoints import RETRY_STEPS, SaveId, Tier, due_tiers
+from ...protocol.checkpoints import RETRY_STEPS, SaveId, Tier, due_tiers, is_milestone
 from ...protocol.host.notes import Note
 from ...protocol.reports.standby import StandbyHistory
 from ..settings import CheckpointSettings
@@ -36,6 +36,8 @@ class Schedule:
         self._former: list[DueSteps] = []
         """Those of the intervals that were changed last. Slower ranks may still need their announcements."""
         self._postponed: dict[int, list[Tier]] = {}
+        self._postponed_milestone: int | None = None
+        """The step that is saved in place of a multiple of `save_retain_interval`."""
         self._measured: set[tuple[SaveId, Tier]] = set()
         self.is_turned_off = False
         """Whether the user has set the interval of the tier that stores the work to `off`, which is not to omit it."""
@@ -78,6 +80,7 @@ class Schedule:
     def begin(self, context: RoundContext) -> None:
         self.is_turned_off = context.interval_is_off
         self._postponed = {}
+        self._postponed_milestone = None
         self._measured = set()
         self._has_standbys = False
         if self._measured_for != (context.function, context.world_size):
@@ -134,6 +137,10 @@ class Schedule:
 
     def postpone(self, step: int) -> None:
         self._postponed = {step + 1: self.tiers(step)}
+        self._postponed_milestone = step + 1 if self.is_milestone(step) else None
+
+    def is_milestone(self, step: int) -> bool:
+        return step == self._postponed_milestone or is_milestone(step, self._settings.save_retain_interval)
 
     def tiers(self, step: int) -> list[Tier]:
         """Return the tiers that are due at `step`, the local one first."""
@@ -143,6 +150,8 @@ class Schedule:
 
     def _fixed(self, step: int) -> list[Tier]:
         found = due_tiers(step, self._settings.non_persistent_save_interval, self._settings.save_interval)
+        if self.is_milestone(step):
+            found.append(Tier.DURABLE)
         return found + self._postponed.get(step, [])
 
     def offer_standbys(self, *, is_possible: bool) -> None:

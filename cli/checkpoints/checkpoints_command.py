@@ -1,7 +1,8 @@
-"""`perdure checkpoints`: lists, verifies, deletes, copies and exports checkpoints.
+"""`perdure checkpoints`: lists, verifies, marks, deletes, copies and exports checkpoints.
 
-It needs only the directories, no controller. Reading is always allowed. Without --force it does not change a directory
-that a running job owns. An unfinished checkpoint that has changed within the last hour is never deleted.
+It needs only the directories, no controller. Reading and marking are always allowed. Without --force it changes nothing
+else in a directory that a running job owns. An unfinished checkpoint that has changed within the last hour is never
+deleted.
 """
 
 import argparse
@@ -35,10 +36,11 @@ from ...protocol.run_files.changed_settings import read_changed
 from ...protocol.settings import LOCAL, SAVE
 from .. import configuration, job_selection, printing
 from ..launch.private_runs import locate
-from ..options import Parser
+from ..options import Parser, positive_integer
 from ..printing import CommandError, UsageError, print_note
 from . import exporting
 from .copying import copy, open_source, take_key
+from .keeping import keep_step, unkeep_step
 from .listing import Row, encode, implied_rows, read_rows, single_row, size, span, standby_rows, table
 from .pruning import chosen_for_step, delete, outdated
 from .verifying import verify, verify_directory
@@ -46,6 +48,8 @@ from .verifying import verify, verify_directory
 ACTIONS = {
     "list": "list all checkpoints (the default action)",
     "verify": "check every byte against its checksum, and exit with code 1 if anything is damaged, or nothing is there",
+    "keep": "mark a durable checkpoint as kept, so that no job deletes it, even one that is running",
+    "unkeep": "remove that mark, so that the checkpoint is deleted like any other",
     "prune": "delete old checkpoints, and the remains of unfinished ones",
     "copy": "copy a committed checkpoint to another directory, verifying it on the way",
     "export": "write the model of a checkpoint as safetensors files",
@@ -66,6 +70,8 @@ class TierDirectories(msgspec.Struct, frozen=True):
 
     save: Location | None
     local: Path | None
+    retain_interval: int | None = None
+    """The setting `save_retain_interval`, if the directories come from settings."""
 
     def __str__(self) -> str:
         return " and ".join(str(directory) for directory in (self.save, self.local) if directory is not None)
@@ -82,7 +88,9 @@ def add_arguments(parser: Parser) -> None:
         description = summary[0].upper() + summary[1:] + "."
         parsers[name] = actions.add_parser(name, help=summary, description=description, allow_abbrev=False)
         add_directories(parsers[name])
-    for name in ("list", "verify", "prune"):
+    for name in ("keep", "unkeep"):
+        parsers[name].add_argument("step", type=int, metavar="STEP", help="The step of the checkpoint.")
+    for name in ("list", "verify", "keep", "unkeep", "prune"):
         parsers[name].add_argument(
             "named_job",
             nargs="?",
@@ -97,6 +105,13 @@ def add_arguments(parser: Parser) -> None:
         "--keep", type=whole_number, metavar="K", help="Keep the K newest complete checkpoints on each tier."
     )
     which.add_argument("--step", type=int, metavar="N", help="Delete only the checkpoints of step N.")
+    parsers["prune"].add_argument(
+        "--save-retain-interval",
+        type=positive_integer,
+        metavar="N",
+        help="With --keep, also keep the multiples of N. Milestones stay in any case. (default: the setting, unless a "
+        "directory is given)",
+    )
     parsers["prune"].add_argument("--yes", action="store_true", help="Delete the checkpoints. (default: a dry run)")
     parsers["copy"].add_argument("--step", type=int, metavar="N", required=True, help="Copy the checkpoint of step N.")
     parsers["copy"].add_argument("to", metavar="TO", help="The directory or URL to copy the checkpoint into.")
@@ -147,7 +162,7 @@ def whole_number(text: str) -> int:
 
 
 def main(args: argparse.Namespace) -> int:
-    """Run `perdure checkpoints`: list, verify, prune, copy or export checkpoints.
+    """Run `perdure checkpoints`: list, verify, mark, prune, copy or export checkpoints.
 
     Returns:
         0 on success, 1 if a checkpoint is bad or an error occurred, 78 for a wrong or missing directory, and 96 if a
@@ -172,23 +187,26 @@ def find_directories(args: argparse.Namespace) -> TierDirectories:
         args.named_job = None
     save = args.save
     local = args.local
+    retain_interval = None
     named = save is not None or local is not None
     if job := job_selection.given_name(args):
         if named:
             raise UsageError(f"both the job {job} and a checkpoint directory are given; leave out one")
-        save, local = directories_of_job(args)
+        save, local, retain_interval = settings_of_job(args)
     elif not named:
         settings = configuration.load(args, os.environ, Path.cwd()).settings
         save = settings.save
         local = settings.non_persistent_local_ckpt_dir
+        retain_interval = settings.save_retain_interval
     if save is None and local is None:
         fix = "pass --save or --local, or run this command in the directory of perdure.toml"
         raise UsageError(f"no checkpoint directory is configured; {fix}")
     directories = TierDirectories(
         None if save is None else existing(location(save), named),
         None if local is None else existing(directory(local), named),
+        retain_interval,
     )
-    if directories == TierDirectories(None, None):
+    if directories.save is None and directories.local is None:
         raise CommandError("no checkpoint directory exists yet; the job's first checkpoint creates them")
     return directories
 
@@ -201,8 +219,8 @@ def is_checkpoint_directory(name: str) -> bool:
     return os.path.exists(path) or not job_selection.is_job(name)
 
 
-def directories_of_job(args: argparse.Namespace) -> tuple[str | None, str | None]:
-    """Return the durable and the local checkpoint directory that the job's history records. Raises CommandError."""
+def settings_of_job(args: argparse.Namespace) -> tuple[str | None, str | None, int | None]:
+    """Return the two checkpoint directories and `save_retain_interval` of a job's history. Raises CommandError."""
     try:
         run_dir = job_selection.find_controlled_job(args)  # never a guess, because `prune` deletes
         settings = HistoryReader(run_dir or Path()).read()[-1].header.settings
@@ -213,7 +231,8 @@ def directories_of_job(args: argparse.Namespace) -> tuple[str | None, str | None
     save, local = (None if settings.get(name, "off") == "off" else settings[name] for name in (SAVE, LOCAL))
     if save is None and local is None:
         raise UsageError(f"the job of {run_dir} records no checkpoint directory; pass --save or --local")
-    return save, local
+    retain_interval = settings.get("save_retain_interval", "off")
+    return save, local, None if retain_interval == "off" else int(retain_interval)
 
 
 def directory(given: str) -> Path:
@@ -303,10 +322,18 @@ def do_verify(args: argparse.Namespace, directories: TierDirectories) -> ExitCod
     return ExitCode.COMPLETED if all(row.good for row in rows) else ExitCode.FAILED
 
 
+def do_keep(args: argparse.Namespace, directories: TierDirectories) -> ExitCode:
+    if directories.save is None:
+        raise CommandError("only durable checkpoints can be kept; pass their directory with --save")
+    change = keep_step if args.action == "keep" else unkeep_step
+    print_lines(*change(directories.save, args.step))
+    return ExitCode.COMPLETED
+
+
 def do_prune(args: argparse.Namespace, directories: TierDirectories) -> ExitCode:
     rows = read_rows(directories.save, directories.local)
     if args.step is None:
-        to_delete = outdated(rows, args.keep)
+        to_delete = outdated(rows, args.keep, args.save_retain_interval or directories.retain_interval)
     else:
         to_delete, why = chosen_for_step(rows, args.step)
         if not to_delete:
@@ -430,6 +457,8 @@ def refuse_owned(directories: Iterable[Location], fix: str) -> None:
 HANDLERS: dict[str, Callable[[argparse.Namespace, TierDirectories], ExitCode]] = {
     "list": do_list,
     "verify": do_verify,
+    "keep": do_keep,
+    "unkeep": do_keep,
     "prune": do_prune,
     "copy": do_copy,
     "export": do_export,

@@ -6,7 +6,8 @@ Rules:
    Because the other shards may be lost, the newest checkpoint with all shards visible is kept too.
 3. Unfinished checkpoints are deleted after an hour without writes, unless only their final rename is missing, which the
    next job performs.
-4. A checkpoint that is marked as bad, or to be kept, is deleted only if its step is given explicitly.
+4. A checkpoint that is marked as bad, or to be kept, is deleted only if its step is given explicitly. So is a durable
+   one of a multiple of `save_retain_interval`, which lacks the mark if it was saved without that setting.
 5. Files that perdure did not write are never deleted, except inside a checkpoint in Megatron's format.
 6. On the local tier these rules apply to each training. If `save` is given, only its own training is pruned.
 7. An extra checkpoint, such as a rescue or a final copy, never displaces a regular one.
@@ -16,12 +17,13 @@ Rules:
 from collections.abc import Sequence
 
 from ...checkpoint_io.directory.prune import prune
+from ...checkpoint_io.format.keep_mark import CheckpointKept, unkeep
 from ...checkpoint_io.format.shards import is_unsure, read_uncommitted
 from ...checkpoint_io.format.sidecar import BadFormat
 from ...checkpoint_io.storage.commits.found import FoundKind
 from ...checkpoint_io.storage.commits.rename.delete import delete_checkpoint
 from ...checkpoint_io.storage.location import Location, storage
-from ...protocol.checkpoints import Tier
+from ...protocol.checkpoints import Tier, is_milestone
 from ...protocol.training import NO_ID, training_id_of
 from .listing import Row, last_good, left_behind
 
@@ -29,7 +31,7 @@ UNDER_WAY_S = 3600.0
 """An unfinished checkpoint that was modified within this many seconds may still be in progress."""
 
 
-def outdated(rows: Sequence[Row], keep: int) -> list[Row]:
+def outdated(rows: Sequence[Row], keep: int, retain_interval: int | None = None) -> list[Row]:
     """Return the checkpoints to delete: each tier's complete ones but the `keep` newest, and stale unfinished ones."""
     to_delete: list[Row] = []
     for tier in Tier:
@@ -37,6 +39,8 @@ def outdated(rows: Sequence[Row], keep: int) -> list[Row]:
         kept = newest([row for row in mine if not row.is_kept], keep)
         kept |= newest([row for row in mine if not row.is_kept and not row.is_extra], keep)
         kept |= last_good_steps(mine)
+        if tier is Tier.DURABLE:
+            kept |= {row.step for row in mine if is_milestone(row.step, retain_interval)}
         to_delete += [row for row in mine if resumable(row) and row.step not in kept and not row.is_kept]
         to_delete += [row for row in mine if unfinished(row) and row.age > UNDER_WAY_S and not awaits_commit(row)]
     return to_delete
@@ -125,7 +129,16 @@ def awaits_commit(row: Row) -> bool:
 
 
 def delete(row: Row, save: Location | None) -> list[str]:
-    """Delete a checkpoint and return the error messages."""
+    """Delete a checkpoint and return the error messages. One that was marked as kept after its listing stays."""
+    if row.is_kept:
+        unkeep(row.directory)
+    try:
+        return _delete(row, save)
+    except CheckpointKept:
+        return [f"{row.name} was not deleted, because it has just been marked as kept"]
+
+
+def _delete(row: Row, save: Location | None) -> list[str]:
     shares_its_name = row.kind is FoundKind.COMMITTED or row.directory != row.final_name  # with others of its step
     if shares_its_name and row.save is not None and save is not None:
         late: list[str] = []

@@ -15,7 +15,7 @@ SAVE_INTERVAL = 4
 _OFF = """active_world_size max_iterations max_rank_faults exit_interval exit_duration_in_mins ckpt_step rollback_id
     trainer_save_dir non_persistent_local_ckpt_dir non_persistent_save_interval ft_state_dir monitor_process_logdir
     metrics_port notify_webhook notify_command network_interface calc_ft_timeouts simulate_fault straggler_detection
-    require_stored segment_size node_health_command"""
+    require_stored segment_size node_health_command save_retain_interval"""
 _FIXED = {
     **dict.fromkeys(_OFF.split(), "off"),
     "granularity": "rank",

@@ -8,6 +8,8 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
+from ...protocol.checkpoints import CommitNotice
+from ...protocol.config.monitoring import CHECKPOINT
 from ...protocol.host.text import counted, shortened
 from ..log.lines import one_line
 from ..model.incidents import ATTEMPT_LOST
@@ -175,4 +177,18 @@ def message(model: JobModel, events: list[JobEvent], omitted: int) -> dict[str, 
         "exit_code": model.end and model.end.code,
         "events": msgspec.to_builtins([replace(each, text=one_line(each.text)) for each in events]),
         "omitted": omitted,
+    }
+
+
+def checkpoint_message(notice: CommitNotice, job: str, attempt: int, now: float) -> dict[str, Any]:
+    """Return the JSON object for one checkpoint. Its keys are a released interface too."""
+    place = f": {notice.path}" if notice.path else ""
+    text = one_line(f"step {notice.save.step} is committed{place}")
+    return {
+        "text": f"perdure job {one_line(job)}: {text}",
+        "job": one_line(job),
+        "attempt": attempt,
+        "step": notice.save.step,
+        "path": notice.path,
+        "events": [msgspec.to_builtins(JobEvent(CHECKPOINT, now, text))],
     }

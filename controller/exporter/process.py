@@ -21,6 +21,7 @@ from pathlib import Path
 
 import msgspec
 
+from ...protocol.checkpoints import CommitNotice
 from ...protocol.config.monitoring import EVENTS
 from ...protocol.host.background import start_thread
 from ...protocol.host.signals import WARNINGS, ending_signals
@@ -30,11 +31,12 @@ from ..history.reader import HistoryReader
 from ..history.records import HistoryError
 from ..model.build import build_model
 from ..model.types import HealthState, JobModel
+from .checkpoint_calls import CheckpointCalls
 from .metrics import JOB_LABEL
 from .notifications import JobEvent, NotificationFinder
 from .senders import Destination, NotifyCommand, post_to_webhook
 from .server import MetricsServer
-from .task import LAST_MESSAGE_S, ExportTask
+from .task import ENDED, LAST_MESSAGE_S, ExportTask
 
 REFRESH_S = 1.0
 CPU_SHARE = 0.02
@@ -116,8 +118,10 @@ class Exporter:
         self._task = task
         self._reader = HistoryReader(Path(task.run_dir), keeps_victims=False)
         self._finder = NotificationFinder(task.since, is_first=task.is_first)
-        self._events = EVENTS if settings.notify_on == "all" else settings.notify_on.split(",")
-        self._metrics = self._command = None
+        self._events = settings.notify_on.split(",")
+        if "all" in self._events:
+            self._events = EVENTS
+        self._metrics = self._command = self._calls = None
         if settings.metrics_port is not None:
             self._metrics = MetricsOutput(settings.metrics_host, settings.metrics_port, Path(task.run_dir))
         self._destinations: list[Destination] = []
@@ -127,6 +131,10 @@ class Exporter:
         if settings.notify_command:
             self._command = NotifyCommand(settings.notify_command, task.run_dir)
             self._destinations.append(Destination("notify_command", self._command.run, settings.notify_interval, log))
+        if settings.notify_command and settings.notifies_of_checkpoints:
+            self._calls = CheckpointCalls(settings.notify_command, task, log)
+        self._has_all_notices = threading.Event()
+        self._is_replaced = False
         self._wake = threading.Event()
         self._exiting = threading.Lock()
         self._exit_at = self._deadline = inf
@@ -134,9 +142,12 @@ class Exporter:
 
     def watch_controller(self) -> None:
         """Block until the controller reports the end of the job or dies, and then enforce the deadline."""
-        has_ended = bool(sys.stdin.buffer.readline())
-        self._exit_at = time.monotonic() + (0.0 if has_ended else ORPHAN_S)
+        while (line := sys.stdin.buffer.readline()).endswith(b"\n") and line != ENDED:
+            if self._calls is not None:
+                self._calls.add(msgspec.json.decode(line, type=CommitNotice))
+        self._exit_at = time.monotonic() + (0.0 if line == ENDED else ORPHAN_S)
         self._deadline = self._exit_at + LAST_MESSAGE_S
+        self._has_all_notices.set()
         self._wake.set()
         time.sleep(self._deadline + 0.3 - time.monotonic())  # the main thread may be blocked in the file system
         self._exit(self._deadline)
@@ -165,6 +176,7 @@ class Exporter:
             return is_last
         model = build_model(attempts, time.time())
         if (header.attempt, header.incarnation) > own:
+            self._is_replaced = True
             self._notify(model, self._finder.last_news(model, header.at), is_last=True)
             return True
         is_last = is_last or model.end is not None
@@ -179,11 +191,16 @@ class Exporter:
 
     def _exit(self, deadline: float) -> None:
         """Wait for the last notifications until `deadline`, log those that are late, and exit."""
-        self._exiting.acquire()  # never released; the thread that holds it exits by the deadline
+        self._exiting.acquire()  # never released; the thread that holds it exits in a bounded time
         for destination in self._destinations:
             destination.wait(deadline)
         if self._command is not None:
             self._command.kill()
+        if self._calls is not None:
+            if not self._is_replaced:  # the history shows the job's end before the controller reports it
+                self._has_all_notices.wait(ORPHAN_S)
+            self._calls.stop(has_successor=self._is_replaced)
+            self._calls.wait()
         os._exit(0)  # other threads may be blocked in a request or in stdin
 
 

@@ -15,20 +15,20 @@ import threading
 import time
 import urllib.error
 import urllib.request
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from math import inf
 from typing import Any, cast
 from urllib.parse import unquote, urlsplit
 
 import msgspec
 
+from ...protocol.config.monitoring import COMMAND_TIMEOUT_S
 from ...protocol.host.background import start_thread
 from ..model.types import JobModel
 from .notifications import JobEvent, UnsentEvents, message
 from .task import NotDelivered, webhook_url
 
 WEBHOOK_TIMEOUT_S = 10.0
-COMMAND_TIMEOUT_S = 30.0
 
 
 class _NoRedirects(urllib.request.HTTPRedirectHandler):
@@ -81,9 +81,11 @@ class NotifyCommand:
         self._run_dir = run_dir
         self._process: subprocess.Popen[bytes] | None = None
 
-    def run(self, content: dict[str, Any]) -> None:
-        """Run the command for at most COMMAND_TIMEOUT_S. Raises NotDelivered."""
-        variables = {**os.environ, "PERDURE_RUN_DIR": self._run_dir, "NOTIFY_TEXT": content["text"]}
+    def run(self, content: dict[str, Any], added: Mapping[str, str] | None = None) -> None:
+        """Run the command for at most COMMAND_TIMEOUT_S. added: further variables. Raises NotDelivered."""
+        # A job that a checkpoint's call has submitted inherits that call's variables.
+        variables = {name: value for name, value in os.environ.items() if name not in ("NOTIFY_STEP", "NOTIFY_PATH")}
+        variables |= {"PERDURE_RUN_DIR": self._run_dir, "NOTIFY_TEXT": content["text"], **(added or {})}
         quiet = subprocess.DEVNULL
         try:
             self._process = process = subprocess.Popen(

@@ -14,11 +14,13 @@ from ...protocol.settings import Settings
 LAST_MESSAGE_S = 4.0
 """How long the exporter tries to deliver its last notification."""
 
+ENDED = b"ended\n"
+
 MAX_URL = 4096
 
 
 class ExportTask(msgspec.Struct, frozen=True):
-    """The first line of the exporter's stdin. A second line means that the job has ended.
+    """The first line of the exporter's stdin. A line for each `CommitNotice` follows, and ENDED when the job has ended.
 
     since: the Unix time before which events were the task of an earlier exporter.
     is_first: whether no earlier exporter has run in this attempt.
@@ -30,6 +32,7 @@ class ExportTask(msgspec.Struct, frozen=True):
     since: float
     is_first: bool
     settings: dict[str, str | int | float | None]
+    job: str = ""
 
     @property
     def chosen(self) -> Settings:

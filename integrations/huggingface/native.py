@@ -320,7 +320,7 @@ class TrainerCheckpoints:
         """Hide the extra checkpoints, the last good one, and the one for a restart if the latest lacks some state."""
         listed = self._training.native.listed
         kept = {checkpoint.path for checkpoint in listed if checkpoint.is_extra or checkpoint == newest(listed)}
-        kept |= last_good_paths(listed, self._training.native.spared)
+        kept |= last_good_paths(listed, self._training.native.spared) | self._training.native.milestones
         kept.discard(os.path.abspath(self._path()))
         return [path for path in original(*args, **kwargs) if os.path.abspath(path) not in kept]
 

@@ -47,6 +47,8 @@ def declare_limits(
     if interval := getattr(checkpoint, "save_retain_interval", None):
         why = f"Megatron ties it to save_retain_interval = {interval}: stop the job, and change the script's options"
         own |= dict.fromkeys(("save_interval", "most_recent_k"), why)
+    elif interval := round.settings.save_retain_interval:
+        own["save_interval"] = f"it must divide save_retain_interval = {interval}: stop the job, and change both"
     if round.settings.has_optional_tier:
         why = "Megatron was set up without local checkpoints: stop the job, and start it with that interval"
         own["non_persistent_save_interval"] = why

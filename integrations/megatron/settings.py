@@ -239,9 +239,30 @@ def _adopt_launchers_settings(blocks: Blocks, round: Round) -> None:
         _overrule(round, checkpoint, "save")
     for name in ("save_interval", "most_recent_k", "ckpt_step"):
         _overrule(round, checkpoint, name)
+    _adopt_retain_interval(checkpoint, round)
     for name in ("exit_interval", "exit_duration_in_mins"):
         if _overrule(round, blocks["train"], name):
             setattr(blocks["train"], name, None)  # perdure requests these stops
+
+
+def _adopt_retain_interval(checkpoint: Any, round: Round) -> None:
+    """perdure applies the job's interval itself, also with a Megatron that lacks the option."""
+    interval = round.settings.save_retain_interval
+    if interval is None:
+        return
+    if not checkpoint.save_interval or interval % checkpoint.save_interval != 0:
+        rule = f"Megatron saves only the multiples of save_interval = {checkpoint.save_interval}"
+        raise ValueError(f"save_retain_interval = {interval}: {rule}; choose a save_interval that divides it")
+    if getattr(checkpoint, "save_retain_interval", None) is None:
+        return
+    _overrule(round, checkpoint, "save_retain_interval")
+    if round.settings.most_recent_k is not None:  # Bridge refuses to have both
+        checkpoint.save_retain_interval = None
+
+
+def retain_interval_of(round: Round, checkpoint: object) -> int | None:
+    """Return the job's `save_retain_interval`, or else the script's."""
+    return round.settings.save_retain_interval or getattr(checkpoint, "save_retain_interval", None)
 
 
 def _overrule(round: Round, block: Any, name: str) -> bool:

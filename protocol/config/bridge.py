@@ -67,7 +67,6 @@ IGNORED = {
 
 REFUSED = {
     "monitor_process_logfile": "each rank has its own log files; set their directory with monitor_process_logdir",
-    "save_retain_interval": "checkpoints are retained by count, with most_recent_k",
     "non_persistent_global_ckpt_dir": f"use {SAVE} for shared storage, or {LOCAL} for local disks",
     "error_injection_rate": "`perdure chaos` injects wrong results",
 }
@@ -88,7 +87,9 @@ _BRIDGE_FIELDS = frozenset(name for fields in TABLES.values() for name in fields
 FIELDS = frozenset({*_BRIDGE_FIELDS, *IGNORED, *REFUSED, *TRAINER_FLAGS, *RENAMED}.difference(KNOBS))
 """The accepted names that are not settings."""
 
-_ZERO_IS_OFF = ("save_interval", "non_persistent_save_interval", "exit_interval", "exit_duration_in_mins")
+_ZERO_IS_OFF = (
+    "save_interval", "save_retain_interval", "non_persistent_save_interval", "exit_interval", "exit_duration_in_mins",
+)  # fmt: skip
 _DEFAULTS = {"async_save": False, "exit_signal_handler_for_dataloader": False, "spiky_loss_factor": 10}
 """Bridge's defaults that differ from perdure's, for settings that need another setting."""
 

@@ -16,7 +16,15 @@ EVENTS = (
     "started", "incident", "moved", "failover", "degraded", "stalled", "unresponsive", "healthy",
     "completed", "stopped", "failed",
 )  # fmt: skip
-"""The events that `notify_on` can select."""
+"""The events that `notify_on` selects with `all`."""
+CHECKPOINT = "checkpoint"
+"""The event that `all` does not include."""
+
+COMMAND_TIMEOUT_S = 30.0
+LAST_CALLS_S = 30.0
+"""After the end of a job, the calls of `notify_command` for its checkpoints may still begin for this long."""
+CALLS_END_S = LAST_CALLS_S + COMMAND_TIMEOUT_S + 1.0
+"""How much longer the controller of such a job may take to exit."""
 
 FROM_VARIABLE = "env:"
 
@@ -61,7 +69,13 @@ def events_of(name: str, given: object) -> str | None:
     """Normalize `all`, a comma-separated string or a TOML list of events. Raises Unusable for an unknown event."""
     items = given.split(",") if isinstance(given, str) else cast("list[object]", given) if type(given) is list else []
     names = [str(item).strip().lower() for item in items]
-    for unknown in (each for each in names if each not in ("all", *EVENTS)):
-        meant = difflib.get_close_matches(unknown[:100], EVENTS, n=1) or ["incident", "stalled", "failed"]
-        raise Unusable(f"{name} must be all, or a list of {', '.join(EVENTS)}", example=",".join(meant))
-    return "all" if "all" in names else ",".join(dict.fromkeys(names)) or None
+    for unknown in (each for each in names if each not in ("all", *EVENTS, CHECKPOINT)):
+        meant = difflib.get_close_matches(unknown[:100], (*EVENTS, CHECKPOINT), n=1) or [
+            "incident",
+            "stalled",
+            "failed",
+        ]
+        raise Unusable(f"{name} must be all, or a list of {', '.join(EVENTS)}, {CHECKPOINT}", example=",".join(meant))
+    if "all" in names:
+        names = [each for each in ("all", CHECKPOINT) if each in names]
+    return ",".join(dict.fromkeys(names)) or None

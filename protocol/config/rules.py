@@ -175,9 +175,12 @@ def other_violations(settings: Settings) -> Iterator[Violation]:
         if save.is_relative_to(local):
             rule = f"save must not be inside {LOCAL}: save is shared by all nodes, and the other is local to each"
             yield Violation((SAVE, LOCAL), rule, f"set {LOCAL} to another directory, on the node's own disk")
-    if settings.save_interval in KNOBS["save_interval"].choices and settings.most_recent_k is None:
+    if settings.save_interval in KNOBS["save_interval"].choices and settings.newest_kept is None:
         rule = f"save_interval = {settings.save_interval} needs most_recent_k: frequent checkpoints would fill the disk"
         yield Violation(("save_interval", "most_recent_k"), rule, "set most_recent_k, to 5 for example")
+    if settings.notifies_of_checkpoints and settings.notify_webhook and not settings.notify_command:
+        rule = "notify_on = checkpoint needs notify_command: a webhook is not told of checkpoints"
+        yield Violation(("notify_on", "notify_command"), rule, "set notify_command, or leave out that event")
     # This is no `needs` rule, because only an explicit `disabled` is a conflict.
     if settings.replay_every is not None and settings.rerun_mode == "disabled":
         rule = "replay_every needs a rerun_mode: no step is rerun while rerun_mode is disabled"

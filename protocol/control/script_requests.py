@@ -125,6 +125,8 @@ class FrameworkCheckpoint(msgspec.Struct, frozen=True, tag="framework_checkpoint
     """Where the framework looks for its checkpoints, if perdure can list all of them."""
     is_kept: bool = False
     """It is exempt from retention, as a `StepOrder` has asked."""
+    path: str = ""
+    """The path or URL of a checkpoint that was just committed, if it is known."""
 
 
 class FrameworkSave(msgspec.Struct, frozen=True, tag="framework_save"):

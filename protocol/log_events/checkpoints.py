@@ -207,6 +207,18 @@ class CommitWithheldEvent(LogEvent, tag="commit_withheld", frozen=True, kw_only=
     """The step of the checkpoint."""
 
 
+class MilestoneEvent(LogEvent, tag="milestone", frozen=True, kw_only=True):
+    """A multiple of `save_retain_interval` has no checkpoint, so the next checkpoint is kept in its place.
+
+    Action: An earlier line says why the save failed. `perdure checkpoints unkeep STEP` releases the checkpoint.
+    """
+
+    step: int
+    """The step of the checkpoint that is kept."""
+    missing_step: int
+    """The multiple."""
+
+
 class QuarantineLiftedEvent(LogEvent, tag="quarantine_lifted", frozen=True, kw_only=True):
     """A quarantined checkpoint is usable again, because nothing shows that it caused the failure."""
 

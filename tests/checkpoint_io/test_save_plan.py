@@ -16,6 +16,7 @@ PRECAUTION = {"is_precaution": True, "is_dispensable": True}
 # Each row: the facts, the settings that differ from those in `planned`, and the reason, tiers, copy mode and WhenBusy.
 TABLE = {
     "save_interval": ({"due": BOTH}, {}, "interval", BOTH, "blocking", "skip"),
+    "milestone": ({"due": DURABLE, "is_milestone": True}, {}, "interval", BOTH, "blocking", "wait"),
     "one tier": ({"due": DURABLE}, {"local": None}, "interval", DURABLE, "blocking", "skip"),
     "automatic save_interval": ({"due": DURABLE, "is_dispensable": True}, {}, "interval", BOTH, "overlapped", "skip"),
     "local interval": (LOCAL_STEP, {}, "interval", LOCAL, "overlapped", "skip"),

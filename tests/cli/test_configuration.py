@@ -80,6 +80,7 @@ DURABLE = 'save = "/ckpt"\n'
 LOCAL = 'non_persistent_local_ckpt_dir = "/local"\n'
 BESIDE = {
     "metrics_host": "metrics_port = 0\n",
+    "save_retain_interval": DURABLE,
     **dict.fromkeys(("notify_on", "notify_interval"), 'notify_command = "./notify.sh"\n'),
     "heartbeat_interval": "heartbeat_timeout = 100\n",
     "barrier_timeout": "hard_timeout = 61\nheartbeat_timeout = 61\n",

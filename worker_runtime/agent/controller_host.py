@@ -5,6 +5,7 @@ from collections.abc import Callable, Sequence
 
 import trio
 
+from ...protocol.config.monitoring import CALLS_END_S
 from ...protocol.exit_codes import ExitCode
 from ...protocol.run_files.verdict import YIELDED
 from .allocation import Allocation
@@ -97,6 +98,7 @@ class ControllerHost:
             lambda: self.job_ended,
             self._stop_signal,
             lambda: bool(context.machine.incarnation),
+            lambda: CALLS_END_S if context.machine.job.settings.notifies_of_checkpoints else 0.0,
         )
 
     def _controller_exited(self, code: int) -> None:

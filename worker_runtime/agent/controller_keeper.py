@@ -47,6 +47,7 @@ async def keep_controller(
     is_over: Callable[[], bool],
     stop_signal: Callable[[], int | None],
     has_joined: Callable[[], bool] = lambda: False,
+    notifying_s: Callable[[], float] = lambda: 0.0,
 ) -> None:
     """Run the controller, restarting it as needed, until it exits normally or has crashed too often.
 
@@ -57,6 +58,7 @@ async def keep_controller(
         is_over: Returns whether the controller has ended the job. If so, no exit code counts as a crash.
         stop_signal: Returns the signal to send to the controller when this task is cancelled, or None.
         has_joined: Returns whether a controller has accepted this agent.
+        notifying_s: Returns how long the controller may take for its last notifications, beyond CLOSE_WAIT_S.
     """
     deaths = RestartLimiter(RESTARTS, RESTART_WINDOW_S, *PAUSE_S)
     failures = RestartLimiter(RESTARTS, FAILURE_WINDOW_S)
@@ -74,7 +76,7 @@ async def keep_controller(
             continue
         logged = ""
         has_run = True
-        code = await _wait(pid, stop_signal, is_over)
+        code = await _wait(pid, stop_signal, lambda: CLOSE_WAIT_S + notifying_s() if is_over() else EXIT_WAIT_S)
         failed = code == ExitCode.INTERNAL and not is_over()
         if code >= 0 and not failed:
             on_exit(code)
@@ -106,7 +108,7 @@ async def _open(pid: int) -> int:
             await trio.sleep(RETRY_S)
 
 
-async def _wait(pid: int, stop_signal: Callable[[], int | None], is_over: Callable[[], bool]) -> int:
+async def _wait(pid: int, stop_signal: Callable[[], int | None], exit_wait_s: Callable[[], float]) -> int:
     """Return the controller's exit code or negated signal number. On cancellation, give it time to exit."""
     pidfd = await _open(pid)
     try:
@@ -117,7 +119,7 @@ async def _wait(pid: int, stop_signal: Callable[[], int | None], is_over: Callab
         if number is not None:
             with suppress(OSError):
                 pidfd_send_signal(pidfd, number)
-        with trio.move_on_after(CLOSE_WAIT_S if is_over() else EXIT_WAIT_S, shield=True):
+        with trio.move_on_after(exit_wait_s(), shield=True):
             await trio.lowlevel.wait_readable(pidfd)
         raise
     finally:

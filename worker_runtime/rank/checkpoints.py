@@ -17,7 +17,7 @@ from ...checkpoint_io.api.trainer_calls import TrainerCalls
 from ...checkpoint_io.save_plan import SavePlan
 from ...checkpoint_io.settings import CheckpointSettings
 from ...checkpoint_io.state.signed_store import sign
-from ...protocol.checkpoints import NoRoomForTier, SaveEvent, SaveId, SaveReport, Tier, due_tiers
+from ...protocol.checkpoints import NoRoomForTier, SaveEvent, SaveId, SaveReport, Tier, due_tiers, is_milestone
 from ...protocol.host.notes import Note
 from ...protocol.messages.agent_rank import NO_SPILLS, Enter, LocalTierCondition
 from ...protocol.reports.rescue import RescueOffer
@@ -323,7 +323,7 @@ class Checkpoints:
     def _may_have_stayed_local(self, step: int, settings: CheckpointSettings) -> bool:
         if settings.local is None or settings.save is None:
             return False
-        if self._step_orders.is_requested(step):
+        if self._step_orders.is_requested(step) or is_milestone(step, settings.save_retain_interval):
             return False
         local_interval = settings.non_persistent_save_interval
         if local_interval == "auto":  # any step may have been due

@@ -325,7 +325,8 @@ class StepCycle:
             checkpointer.save(step, savable.state())
         else:
             is_due = False
-            if round.settings.save_interval or round.settings.non_persistent_save_interval:
+            settings = round.settings
+            if settings.save_interval or settings.non_persistent_save_interval or settings.save_retain_interval:
                 is_due = checkpointer.is_scheduled(step)  # for an automatic interval, this may wait for rank 0
             if self.needs_precaution(step):
                 checkpointer.save_precaution(step, savable.state())

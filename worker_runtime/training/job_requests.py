@@ -145,7 +145,9 @@ def refuse_command(reason: str, *, if_printed: str) -> None:
     _send_if_supervised(RestartRequest(ends_job=True, reason=reason, is_refusal=True, if_printed=if_printed))
 
 
-def report_checkpoint(step: int, *, seconds: float | None = None, nbytes: int = 0) -> None:
+def report_checkpoint(
+    step: int, *, seconds: float | None = None, nbytes: int = 0, path: str | os.PathLike[str] = ""
+) -> None:
     """Report a complete durable checkpoint that perdure did not write, for the log, the status and the metrics.
 
     Call this on one rank. perdure neither loads nor deletes it. Without `perdure run`, nothing is reported.
@@ -154,6 +156,7 @@ def report_checkpoint(step: int, *, seconds: float | None = None, nbytes: int = 
         step: The step of the checkpoint.
         seconds: How long the save took. None means that the checkpoint existed before this round.
         nbytes: Its size, if known.
+        path: Its absolute path or its URL, for `notify_on=checkpoint`.
 
     Raises:
         TypeError: If `step` or `nbytes` is not an integer.
@@ -167,26 +170,37 @@ def report_checkpoint(step: int, *, seconds: float | None = None, nbytes: int = 
         ```
     """
     duration = None if seconds is None else float(seconds)
-    _send_if_supervised(FrameworkCheckpoint(index(step), _round(), index(nbytes), duration))
+    _send_if_supervised(FrameworkCheckpoint(index(step), _round(), index(nbytes), duration, path=os.fspath(path)))
 
 
 def report_checkpoint_in(
-    directories: list[str], step: int, *, seconds: float | None = None, nbytes: int = 0, is_kept: bool = False
+    directories: list[str],
+    step: int,
+    *,
+    seconds: float | None = None,
+    nbytes: int = 0,
+    is_kept: bool = False,
+    path: str = "",
 ) -> None:
     """Like `report_checkpoint`, for a framework that resumes from `directories`, which a requeue must then find."""
     has_url = any("://" in directory for directory in directories)  # perdure may not support it
     paths = () if has_url else tuple(map(os.path.abspath, directories))
-    _send_if_supervised(FrameworkCheckpoint(step, _round(), nbytes, seconds, directories=paths, is_kept=is_kept))
+    report = FrameworkCheckpoint(step, _round(), nbytes, seconds, directories=paths, is_kept=is_kept, path=path)
+    _send_if_supervised(report)
 
 
 def report_added_checkpoint(step: int, path: str, *, seconds: float, nbytes: int) -> None:
     """Like `report_checkpoint`, for one that the framework has written at perdure's request and that stays on disk."""
-    _send_if_supervised(FrameworkCheckpoint(step, _round(), nbytes, seconds, free_space(path)))
+    _send_if_supervised(FrameworkCheckpoint(step, _round(), nbytes, seconds, free_space(path), path=path))
 
 
-def report_partial_checkpoint(step: int, *, seconds: float, nbytes: int, is_last: bool, is_kept: bool) -> None:
+def report_partial_checkpoint(
+    step: int, *, seconds: float, nbytes: int, is_last: bool, is_kept: bool, path: str
+) -> None:
     """Like `report_checkpoint`, for one that lacks a part of the state. is_last: no step is left to train."""
-    report = FrameworkCheckpoint(step, _round(), nbytes, seconds, lacks_state=True, is_last=is_last, is_kept=is_kept)
+    report = FrameworkCheckpoint(
+        step, _round(), nbytes, seconds, lacks_state=True, is_last=is_last, is_kept=is_kept, path=path
+    )
     _send_if_supervised(report)
 
 

@@ -171,7 +171,10 @@ class CheckpointStore(Protocol):
     # ---- deleting -----------------------------------------------------------------------------------------------
 
     def delete(self, save: SaveId, guard: Guard) -> Deletion:
-        """Delete a checkpoint, committed or not, if it exists. Another checkpoint of the same step is never deleted."""
+        """Delete a checkpoint, committed or not, if it exists. Another checkpoint of the same step is never deleted.
+
+        Raises CheckpointKept for one that is or was committed, and has the mark KEEP.
+        """
         ...
 
     def delete_uncommitted(self, is_unwanted: SaveFilter, guard: Guard) -> None:

@@ -15,6 +15,7 @@ from ....protocol.checkpoints import (
     Prune,
     Replicate,
     Resume,
+    SaveId,
     ShardTable,
     Sweep,
     Tier,
@@ -354,9 +355,15 @@ def _with_daemon_orders(directive: Directive, job: JobState, agent: AgentRecord)
 def _durable_prunes(job: JobState, agent: AgentRecord) -> list[Prune]:
     """Return the agent's latest PRUNES_AT_ONCE orders to delete from the durable tier, oldest first."""
     latest_first = (save for save, assignee in reversed(job.saves.durable_prunes.items()) if assignee == agent.name)
-    prunes = [Prune(save, Tier.DURABLE, job.former_directory(save)) for save in islice(latest_first, PRUNES_AT_ONCE)]
+    prunes = [_durable_prune(job, save) for save in islice(latest_first, PRUNES_AT_ONCE)]
     prunes.reverse()
     return prunes
+
+
+def _durable_prune(job: JobState, save: SaveId) -> Prune:
+    record = job.saves.records.get(save)
+    is_distrusted = record is not None and record.is_distrusted
+    return Prune(save, Tier.DURABLE, job.former_directory(save), is_distrusted=is_distrusted)
 
 
 def _tables(job: JobState) -> dict[str, ShardTable]:

@@ -132,11 +132,11 @@ def _due_step(job: JobState) -> int:
     resumed_step = job.round.resumed_step or 0
     steps = [step if index == job.round.index else min(step, resumed_step) for index, step in meant]
     steps.append(min(job.copy.inherited_step, resumed_step))
-    interval = job.settings.save_interval
-    if isinstance(interval, int):
-        # A fault may have ended the round before any report on its last checkpoint.
-        reached_step = safe_step(job, Loss.PROCESS) if job.phase is JobPhase.PLANNING else resumed_step
-        steps.append(reached_step // interval * interval)
+    for interval in (job.settings.save_interval, job.settings.save_retain_interval):
+        if isinstance(interval, int):
+            # A fault may have ended the round before any report on its last checkpoint.
+            reached_step = safe_step(job, Loss.PROCESS) if job.phase is JobPhase.PLANNING else resumed_step
+            steps.append(reached_step // interval * interval)
     return max(steps)
 
 

@@ -41,10 +41,12 @@ from .tiers import disk_space, durable_copy, replication_time, shard_replication
 from .tracking import (
     cancellation,
     extras,
+    kept,
     lead_time,
     local_log,
     lower_steps,
     node_failures,
+    notices,
     outcomes,
     progress,
     record_limits,
@@ -93,6 +95,10 @@ def take(job: JobState, agent: AgentRecord, reports: tuple[SaveReport, ...], *, 
                 _certified(job, report)
             case SaveEvent.PRUNED:
                 retention.pruned(job, report)
+            case SaveEvent.KEPT:
+                retention.found_kept(job, report)
+            case SaveEvent.UNMARKED:
+                retention.found_unmarked(job, report)
             case SaveEvent.STARTED:
                 _started(job, report)
     # Forgetting scans all records, so it runs once per new checkpoint and not once per shard.
@@ -553,7 +559,9 @@ def _commit_if_wanted(job: JobState, record: CheckpointRecord, agent: AgentRecor
         return
     record.durable.move_to(TierState.COMMITTING)
     _mark_if_asked_to_keep(job, record)
-    order = CommitOrder(record.save, record.world_size, record.digest, keeps=record.is_kept)
+    kept.note_commit_order(job, record)
+    marked = kept.marks_to_check(job)
+    order = CommitOrder(record.save, record.world_size, record.digest, keeps=record.is_kept, kept=marked)
     replaced = _committed_among(rivals)
     if replaced is not None:
         _log_if_last_of_function(job, record, replaced)
@@ -628,13 +636,13 @@ def _keeps_name(job: JobState, committed: CheckpointRecord, other: CheckpointRec
     return is_of_one_function or committed.age > other.age
 
 
-def _drop_duplicate(job: JobState, record: CheckpointRecord, kept: CheckpointRecord) -> None:
-    """Delete `record`, because `kept` has the final name of its step."""
-    text = f"deleting the duplicate checkpoint of {record.save}: {kept.save} is already committed and usable"
+def _drop_duplicate(job: JobState, record: CheckpointRecord, original: CheckpointRecord) -> None:
+    """Delete `record`, because `original` has the final name of its step."""
+    text = f"deleting the duplicate checkpoint of {record.save}: {original.save} is already committed and usable"
     job.log(SuperfluousEvent(text, step=record.step))
-    job.saves.tallies[Tier.DURABLE].note(record.function, record.step, saved=kept.function == record.function)
-    if record.ours and not record.is_extra and kept.function == record.function:
-        extras.adopt(kept)
+    job.saves.tallies[Tier.DURABLE].note(record.function, record.step, saved=original.function == record.function)
+    if record.ours and not record.is_extra and original.function == record.function:
+        extras.adopt(original)
     outcomes.note_stored(job, record.save)
     retention.drop(job, record, Tier.DURABLE)
 
@@ -695,6 +703,9 @@ def _mark_committed(job: JobState, record: CheckpointRecord, report: SaveReport)
 def _note_new_commit(job: JobState, record: CheckpointRecord, report: SaveReport) -> None:
     """Log a commit that has just happened, and count and time it if the checkpoint is this job's."""
     _log_commit(job, record, max(record.durable.seconds, report.seconds))
+    if not record.is_untracked:  # the user's programs cannot load it, and the framework's next save deletes it
+        directory = job.former_directory(record.save) or job.settings.save
+        notices.note_commit(job, record.save, f"{directory}/iter_{record.step:07d}")
     if record.ours:
         _count_as_saved(job, record, Tier.DURABLE)
     if job.copy.is_copying(record.save):  # it shows neither that the ranks can write, nor how long they take
@@ -805,4 +816,5 @@ def _abandon_commit(job: JobState, save: SaveId, agent: AgentRecord, failure: st
     record = job.saves.records.get(save)
     if record is not None and not record.durable.dropped:
         record.durable.move_to(TierState.COMMIT_FAILED)
+        kept.note_failed_commit(job, record)
     _retry_queued(job, save.step, agent)

@@ -11,7 +11,7 @@ There are thus more than two only while replication is in progress. With little 
 fewer (`tight_tier.py`).
 
 An extra checkpoint, such as a rescue (`CheckpointKind`), is kept in addition to these, until there is a newer one. A
-newer rescue counts only once the ranks have passed their health checks. Checkpoints of `perdure checkpoint --keep`, and
+newer rescue counts only once the ranks have passed their health checks. Milestones, kept checkpoints (`kept.py`), and
 those in a directory that the job has left (`policies/requests/directory_move.py`), always stay. So does one that an
 array element has inherited from a killed sibling (`inherited.py`), and the last one before a GPU's memory error
 (`preventive_moves.py`). An earlier job's extra checkpoint is retained like a regular one, but it displaces only
@@ -36,7 +36,7 @@ from . import orders, safety
 from .ownership import inherited
 from .resume import partial_checkpoints
 from .tiers import shard_replication, tight_tier
-from .tracking import extras, record_limits
+from .tracking import extras, kept, record_limits
 from .trust import divergence
 
 LOCAL_KEPT = 2
@@ -45,6 +45,8 @@ LOCAL_KEPT = 2
 
 def drop(job: JobState, record: CheckpointRecord, tier: Tier) -> None:
     """Order the deletion of a checkpoint from `tier`. No round will resume from it there."""
+    if tier is Tier.DURABLE and record.durable.state is TierState.COMMITTED:
+        record.is_distrusted = True
     record.on[tier].drop()
     orders.end_carry(job, record.save, tier)
     job.saves.note_dropped(record.save, tier, job.attempt_id)
@@ -162,7 +164,7 @@ def _postpone_one(job: JobState, surplus: list[CheckpointRecord]) -> CheckpointR
     """Note and return the superseded checkpoint that would be the last good one if the next loss were not finite."""
     losses = job.training.losses
     losses.postponed = None
-    if job.settings.most_recent_k != 1 or not surplus:
+    if job.settings.newest_kept != 1 or not surplus:
         return None
     good = [record for record in job.saves.records.values() if record.durable_is_good]
     newest = max((record for record in good if not record.is_extra), key=lambda record: record.age, default=None)
@@ -196,6 +198,7 @@ def drop_postponed(job: JobState) -> bool:
 def _retire(job: JobState, record: CheckpointRecord) -> None:
     record.is_superseded = record.durable_is_good
     drop(job, record, Tier.DURABLE)
+    record.is_distrusted = False
 
 
 def take_back_superseded(job: JobState) -> None:
@@ -210,10 +213,33 @@ def take_back_superseded(job: JobState) -> None:
     for record in retired:
         if record.step <= good_step or not any(other.step > record.step for other in damaged):
             continue
-        record.is_superseded = False
-        record.durable.move_to(TierState.COMMITTED)
-        job.saves.dropped.pop((record.save, Tier.DURABLE), None)
-        orders.end_prune(job, record.save, Tier.DURABLE, "")
+        _withdraw_deletion(job, record)
+
+
+def _withdraw_deletion(job: JobState, record: CheckpointRecord) -> None:
+    record.is_superseded = False
+    record.durable.move_to(TierState.COMMITTED)
+    job.saves.dropped.pop((record.save, Tier.DURABLE), None)
+    orders.end_prune(job, record.save, Tier.DURABLE, "")
+
+
+def found_kept(job: JobState, report: SaveReport) -> None:
+    """Handle a report that a checkpoint daemon has not deleted a checkpoint, because a user has marked it as kept."""
+    if report.save not in job.saves.durable_prunes:
+        return  # a repeated report
+    record = job.saves.records.get(report.save)
+    if record is None or record.is_distrusted or record.durable.state is not TierState.RETIRED:
+        pruned(job, report)  # the files stay, but this job has no use for them
+        return
+    record.is_kept = True
+    _withdraw_deletion(job, record)
+
+
+def found_unmarked(job: JobState, report: SaveReport) -> None:
+    """Handle a report that a user has removed a checkpoint's mark. The commit that follows applies the retention."""
+    record = job.saves.records.get(report.save)
+    if record is not None:
+        record.is_kept = False
 
 
 def _durable_surplus(job: JobState) -> list[CheckpointRecord]:
@@ -221,7 +247,8 @@ def _durable_surplus(job: JobState) -> list[CheckpointRecord]:
     exempt = {*inherited.exempt(job, Tier.DURABLE), job.preventive.before_memory_error, job.resumes.before_inexact}
     present: list[CheckpointRecord] = []
     for record in job.saves.records.values():
-        always_stays = record.is_committed and (record.is_kept or job.former_directory(record.save))
+        is_uncounted = record.is_kept and not kept.is_multiple(job, record)  # a milestone counts while it is new
+        always_stays = record.is_committed and (is_uncounted or job.former_directory(record.save))
         if record.durable.is_present and not always_stays and record.save not in exempt:
             present.append(record)
     surplus: list[CheckpointRecord] = []
@@ -238,20 +265,22 @@ def _durable_surplus(job: JobState) -> list[CheckpointRecord]:
 def _surplus_of_function(job: JobState, present: list[CheckpointRecord]) -> list[CheckpointRecord]:
     """Return the superseded ones among the durable checkpoints of one resilient function."""
     good = _newest_first(job, [record for record in present if record.durable_is_good])
-    old_extras = _superseded_extras(job, good)
+    old_extras = [record for record in _superseded_extras(job, good) if not kept.is_multiple(job, record)]
     regular = [record for record in good if not record.is_extra]
     if not regular:
         return old_extras
-    kept = regular[: job.settings.most_recent_k]  # None: all of them
+    newest = regular[: job.settings.newest_kept]  # None: all of them
     displacing = [record for record in regular if extras.displaces_regular(record)]
-    kept_saves = {record.save for record in kept}
+    kept_saves = {record.save for record in newest}
     fallback = _mismatch_fallback(job, regular)
     committing_steps = {save.step for save in job.saves.commits}
 
     def is_surplus(record: CheckpointRecord) -> bool:
         if record.is_extra and record.durable_is_good:
             return False  # decided above
-        if record.save in kept_saves or record is fallback or _may_be_in_use(job, record):
+        if record.save in kept_saves or record is fallback or kept.is_spared(job, record):
+            return False
+        if _may_be_in_use(job, record):
             return False
         # It is being committed, or may be queued behind another commit of its step.
         if record.step in committing_steps and not record.is_committed:
@@ -266,7 +295,7 @@ def _surplus_of_function(job: JobState, present: list[CheckpointRecord]) -> list
 
 def _is_displaced(job: JobState, record: CheckpointRecord, *, by: list[CheckpointRecord]) -> bool:
     """Whether `most_recent_k` of the checkpoints `by`, which are sorted newest first, are newer than `record`."""
-    count = job.settings.most_recent_k
+    count = job.settings.newest_kept
     return count is not None and len(by) >= count and _worth(job, record) < _worth(job, by[count - 1])
 
 

@@ -11,7 +11,7 @@ from enum import Enum
 
 import msgspec
 
-from ....protocol.checkpoints import CommitOrder, Replicate, SaveId, ShardFailure, Tier
+from ....protocol.checkpoints import CommitNotice, CommitOrder, Replicate, SaveId, ShardFailure, Tier
 from ....protocol.names import AgentName
 from .operator import Moves
 from .phase import IllegalTransition
@@ -233,7 +233,13 @@ class CheckpointRecord:
     is_partial: bool = False
     """Whether a round could not resume from the local shards. If some are still missing, deletion is logged."""
     is_kept: bool = False
-    """Whether it is exempt from retention, because `perdure checkpoint --keep` has saved it."""
+    """Whether it is exempt from retention, because it has the mark KEEP; see `saves/tracking/kept.py`."""
+    mark_checked_at: float = 0.0
+    """When a checkpoint daemon was last asked whether it still has that mark."""
+    was_previous: bool = False
+    """Whether a checkpoint of this job has directly followed it. Set only with `save_retain_interval`."""
+    is_distrusted: bool = False
+    """Whether it was committed, and its deletion was ordered for another reason than retention."""
     is_superseded: bool = False
     """Whether its deletion from the durable tier was ordered only because a newer checkpoint exists."""
     is_marked_extra: bool = False
@@ -491,6 +497,10 @@ class Saves(msgspec.Struct):
     """Whether a faulty device took part in training, so that the next round must resume from a certified checkpoint."""
     durable_prunes: dict[SaveId, AgentName] = {}
     """Checkpoints to delete from the durable tier, with the assigned agent."""
+    notices: list[CommitNotice] = []
+    """The latest commits, if `notify_on` asks for them."""
+    lost_milestone: int | None = None
+    """The step of a milestone whose commit has failed, until another checkpoint is kept in its place."""
     local_prunes: dict[str, dict[SaveId, None]] = {}
     """The checkpoints that each node must delete from its local tier."""
     copy_orders: dict[str, dict[tuple[SaveId, int], Replicate]] = {}

@@ -17,6 +17,7 @@ import torch
 from ....checkpoint_io.directory.catalog import inspect_committed
 from ....checkpoint_io.directory.verify import verify_shard
 from ....checkpoint_io.format.extra_files import TRAIN_STATE, TRAIN_STATE_TRACKER
+from ....checkpoint_io.format.keep_mark import CheckpointKept, deleting
 from ....checkpoint_io.format.marks import ABANDONED, KEEP, judgements_among
 from ....checkpoint_io.format.names import (
     BUNDLE,
@@ -33,6 +34,7 @@ from ....checkpoint_io.format.pieces import COMMON, COMMON_ENTRY
 from ....checkpoint_io.format.shards import read_manifest, sidecar_ranks
 from ....checkpoint_io.format.torch_records import Crcs, compare_crcs, compare_file, records_by_file, whole_file
 from ....checkpoint_io.storage.commits.tracker import copy_train_state, read_tracker
+from ....protocol.checkpoints import is_milestone
 from ....protocol.host.files import sync_directory, write_atomic
 from ....protocol.host.limited_reads import FileTooLarge, read_limited
 from ....protocol.patching.patches import imported_value
@@ -307,17 +309,21 @@ def remove_stale_files(root: Path) -> list[Path]:
     return overwritten
 
 
-def beyond_most_recent(root: Path, newest: int, keep: int, every: int = 1) -> list[Path]:
+def beyond_most_recent(
+    root: Path, newest: int, keep: int, every: int = 1, *, retain_interval: int | None = None
+) -> list[Path]:
     """Return the checkpoints that are older than the newest `keep` complete ones up to the step `newest`.
 
     Kept checkpoints are neither returned nor counted, and abandoned ones are not counted.
 
     every: `save_interval`. perdure's earlier checkpoints of other steps may be rescues, which do not count.
+    retain_interval: `save_retain_interval`. Its multiples are not returned.
     """
     counted = counted_steps(root, newest, every)
     if not 0 < keep <= len(counted):
         return []
-    older = [root / committed_name(step) for step in steps_in(root) if step < counted[keep - 1]]
+    steps = [step for step in steps_in(root) if step < counted[keep - 1]]
+    older = [root / committed_name(step) for step in steps if not is_milestone(step, retain_interval)]
     return list(filterfalse(is_kept, older))
 
 
@@ -344,6 +350,27 @@ def delete_checkpoints(checkpoints: Iterable[Path]) -> None:
             report_warning(f"cannot delete the checkpoint {checkpoint}: {error.strerror}")
         else:
             shutil.rmtree(checkpoint, ignore_errors=True)
+
+
+def retire(checkpoint: Path) -> bool:
+    """Make a checkpoint unusable, so that no user can mark it any more. Return False if it is marked as kept."""
+    try:
+        with deleting(checkpoint):
+            for name in (*LAST_FILES, MANIFEST, DCP_METADATA):
+                (checkpoint / name).unlink(missing_ok=True)
+    except CheckpointKept:
+        return False
+    return True
+
+
+def delete_unless_kept(checkpoints: Iterable[Path]) -> None:
+    """Like `delete_checkpoints`, for complete ones, which a user may mark at any moment."""
+    for checkpoint in filterfalse(os.path.islink, checkpoints):
+        try:
+            if retire(checkpoint):
+                shutil.rmtree(checkpoint, ignore_errors=True)
+        except OSError as error:
+            report_warning(f"cannot delete the checkpoint {checkpoint}: {error.strerror}")
 
 
 def megatrons_steps_after(root: Path, step: int) -> list[int]:

@@ -11,7 +11,7 @@ from ....worker_runtime.resume_check.divergence_file import DivergenceFile, own_
 from ....worker_runtime.resume_check.postponed_deletions import choose_witness
 from ....worker_runtime.training.boundary.files import is_url
 from .collectives import distributed, gathered
-from .directory import delete_checkpoints, is_complete, steps_in
+from .directory import delete_unless_kept, is_complete, steps_in
 
 
 class Protection(NamedTuple):
@@ -29,7 +29,7 @@ class Protection(NamedTuple):
     def delete_later(self, step: int, find_old: Callable[[], list[Path]]) -> None:
         """Let the witness delete the old checkpoints. All ranks call this, once that of `step` is committed."""
         if self.witness is not None and self.witness == distributed.get_rank():
-            current_check().delete_after_next_loss(step, lambda: delete_checkpoints(self._deletable(find_old())))
+            current_check().delete_after_next_loss(step, lambda: delete_unless_kept(self._deletable(find_old())))
 
     def _deletable(self, old: list[Path]) -> list[Path]:
         return without_last_good(old, DivergenceFile(self.directory).read_spared())

@@ -212,6 +212,8 @@ class CallCheckpoints:
                 settings["save_interval"] = checkpoint.save_interval
             if (checkpoint.most_recent_k or 0) > 0:
                 settings["most_recent_k"] = checkpoint.most_recent_k
+            if retain_interval := getattr(checkpoint, "save_retain_interval", None):
+                settings["save_retain_interval"] = retain_interval
         return settings
 
     def begin_round(self, round: Round, framework: Framework) -> RoundCheckpoints | None:

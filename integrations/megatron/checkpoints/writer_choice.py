@@ -24,7 +24,6 @@ REQUIRED: dict[str, tuple[object, ...]] = {
     "checkpoint.ckpt_format": ("torch_dist",),
     "checkpoint.save_optim": (True,),
     "checkpoint.save_rng": (True,),
-    "checkpoint.save_retain_interval": _OFF,
     "checkpoint.non_persistent_ckpt_type": (None, "local"),
     "checkpoint.dist_ckpt_optim_fully_reshardable": _OFF,
     "checkpoint.also_save_hf_checkpoint": _OFF,

@@ -107,6 +107,7 @@ class Megatron:
         self.warnings = []
         self.orders = StepOrders(mock.MagicMock(index=0), Settings())
         self.round = mock.MagicMock(rank=0, world_size=1, _orders=self.orders)
+        self.round.settings.save_retain_interval = None
         self.origin = origin or Origin()
         self.saves = guarded_saves.MegatronSaves(self.round, self, self.origin)
         self.printed = []

@@ -158,14 +158,38 @@ def test_rescues_are_exact_in_other_configurations(pretrain, undisturbed, blocks
     assert (resumed_from(job), weights(job)) == ([0, 6], undisturbed(**blocks))
 
 
+def calls(folder):
+    return {"notify_on": "checkpoint", "notify_command": f'echo "$NOTIFY_STEP $NOTIFY_PATH" >>{folder}/calls'}
+
+
+def called_steps(job, folder):
+    called = [line.split() for line in (folder / "calls").read_text().splitlines()]
+    assert [path for _, path in called] == [f"{job.home}/checkpoints/iter_{int(step):07d}" for step, _ in called]
+    return [int(step) for step, _ in called]
+
+
 @release
-def test_an_uncovered_configuration_is_left_to_bridge_with_one_line(pretrain):
-    checkpoint = {**WRITER, "save_retain_interval": 12, "async_save": True}
-    job = run(pretrain, options(checkpoint=checkpoint) | {"reports_saves": True}, nproc=1)
+def test_an_uncovered_configuration_is_left_to_bridge_with_one_line(pretrain, tmp_path):
+    checkpoint = {**WRITER, "dist_ckpt_optim_fully_reshardable": True, "async_save": True, "most_recent_k": 2}
+    job = run(
+        pretrain,
+        options(checkpoint=checkpoint) | {"reports_saves": True},
+        nproc=1,
+        save_retain_interval=12,
+        **calls(tmp_path),
+    )
     [line] = risk_warnings(job, "Bridge writes the checkpoints itself")
-    assert "checkpoint.save_retain_interval = 12" in line
-    assert (steps(job), steps(job, having="manifest.json")) == ([12, 20], [])
-    assert tracked_in_callbacks(job) == [4, 8, 12, 16, 20]
+    assert "checkpoint.dist_ckpt_optim_fully_reshardable = True" in line
+    assert (steps(job), steps(job, having="manifest.json")) == ([12, 16, 20], [])
+    assert tracked_in_callbacks(job) == called_steps(job, tmp_path) == [4, 8, 12, 16, 20]
+
+
+@release
+def test_save_retain_interval_has_megatrons_meaning_with_perdures_writer(pretrain, tmp_path):
+    checkpoint = {"save_retain_interval": 12, "most_recent_k": -1}
+    job = run(pretrain, options(checkpoint=checkpoint), nproc=1, **calls(tmp_path))
+    assert steps(job) == steps(job, having="manifest.json") == [12, 20]
+    assert called_steps(job, tmp_path) == [4, 8, 12, 16, 20]
 
 
 @pytest.mark.release

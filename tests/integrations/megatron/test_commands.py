@@ -68,7 +68,7 @@ def test_settings_that_megatron_would_reject_or_ignore_are_refused(monkeypatch, 
 
 def test_the_implied_tier_cannot_get_an_interval_that_megatron_would_act_on(monkeypatch):
     monkeypatch.setattr(commands, "limit_commands", sent := MagicMock())
-    round = SimpleNamespace(rank=0, settings=SimpleNamespace(has_optional_tier=True))
+    round = SimpleNamespace(rank=0, settings=SimpleNamespace(has_optional_tier=True, save_retain_interval=None))
     commands.declare_limits(round, block(), {}, saves_itself=False)
     assert "non_persistent_save_interval" in sent.call_args.args[0]
 

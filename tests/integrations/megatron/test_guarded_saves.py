@@ -3,13 +3,16 @@
 import errno
 import os
 import random
+import shutil
 from pathlib import Path
 
 import pytest
 from torch.distributed.checkpoint.filesystem import FileSystem
 
-from perdure.checkpoint_io.format.names import TRACKER, committed_name
-from perdure.integrations.megatron.checkpoints.directory import steps_in
+from perdure.checkpoint_io.format.names import DCP_METADATA, TRACKER, committed_name, committed_step
+from perdure.cli.checkpoints.keeping import keep_step
+from perdure.cli.printing import CommandError
+from perdure.integrations.megatron.checkpoints.directory import delete_unless_kept, steps_in
 from perdure.integrations.megatron.checkpoints.megatron_writer import guarded_saves, save_files
 from perdure.integrations.megatron.checkpoints.origin import Origin, ResumeCandidate
 
@@ -33,6 +36,34 @@ def test_the_retry_of_a_retained_step_is_kept_in_its_place_even_by_a_later_job(t
     assert second.stored == [retry, 16, 20]
     assert first.lines("in its place") == [Mentions("step 8", "save_retain_interval = 8", f"step {retry}")]
     assert second.lines("in its place") == []
+
+
+def test_with_most_recent_k_the_multiples_are_kept_in_addition(tmp_path):
+    with Megatron(tmp_path, last_step=28).connected() as megatron:
+        megatron.round.settings.save_retain_interval = 12
+        megatron.saves.hooks.keep_most_recent(str(tmp_path), 3)
+        megatron.finish()
+    assert megatron.stored == [12, 20, 24, 28]
+
+
+def test_no_mark_is_accepted_once_the_deletion_has_looked_for_it(tmp_path, monkeypatch):
+    refused = []
+
+    def remove_after_a_users_attempt(checkpoint, **options):
+        with pytest.raises(CommandError):
+            keep_step(checkpoint.parent, committed_step(checkpoint.name))
+        refused.append(checkpoint.name)
+        remove(checkpoint, **options)
+
+    remove = shutil.rmtree
+    kept, other = tmp_path / committed_name(4), tmp_path / committed_name(8)
+    for checkpoint in (kept, other):
+        checkpoint.mkdir()
+        (checkpoint / DCP_METADATA).touch()
+    keep_step(tmp_path, 4)
+    monkeypatch.setattr(shutil, "rmtree", remove_after_a_users_attempt)
+    delete_unless_kept([kept, other])
+    assert (steps_in(tmp_path), refused) == ([4], [other.name])
 
 
 def test_a_failed_last_save_is_repeated_after_an_older_one_has_ended(tmp_path):
@@ -99,7 +130,7 @@ def test_a_restart_misses_no_retained_step_from_before_the_first_load(tmp_path):
 
 @pytest.mark.parametrize("broken", ["unlink", "listing"])
 def test_a_failed_deletion_is_no_failure_of_the_new_checkpoint(tmp_path, monkeypatch, broken):
-    def refuse(*args):
+    def refuse(*args, **options):
         raise OSError(errno.EACCES, os.strerror(errno.EACCES))
 
     with Megatron(tmp_path, last_step=8).connected() as megatron:

@@ -34,6 +34,7 @@ def test_values_are_normalized(tmp_path):
         (f'notify_url = "{URL}"', "unknown setting"),
         ('notify_command = "true"\nnotify_on = "staled"', 'notify_on = "stalled"'),
         ('notify_command = "echo \\u001b[2J"', r"without control characters, but contains '\\x1b'"),
+        ('notify_webhook = "hook"\nnotify_on = "all,checkpoint"', "checkpoint needs notify_command"),
         ('notify_on = "failed"', "needs notify_webhook or notify_command"),
         ('metrics_host = "0.0.0.0"', "needs metrics_port"),
         ("metrics_port = 70000", "at most 65535"),

@@ -76,6 +76,17 @@ def last_good_paths(checkpoints: list[Committed], spared: Spared) -> set[str]:
     return {checkpoint.path for checkpoint in checkpoints if checkpoint.step in steps}
 
 
+def milestone_paths(checkpoints: list[Committed], retain_interval: int | None) -> set[str]:
+    """Return the paths that `save_retain_interval` keeps: the first whole checkpoint from each multiple on."""
+    if retain_interval is None:
+        return set()
+    first: dict[int, str] = {}
+    for checkpoint in checkpoints:
+        if checkpoint.is_whole and checkpoint.step >= retain_interval:
+            first.setdefault(checkpoint.step // retain_interval, checkpoint.path)
+    return set(first.values())
+
+
 class Record(NativeCheckpointFormat[Committed]):
     """The file that lists a training's committed checkpoints. Only rank 0 changes it.
 
@@ -243,10 +254,17 @@ class Record(NativeCheckpointFormat[Committed]):
         self.uncommitted = {other: written for other, written in self.uncommitted.items() if os.path.exists(other)}
         self.uncommitted[path] = step
 
-    def commit(self, checkpoint: Committed, *, kept: int | None = None, spared: Spared = NOTHING_SPARED) -> None:
+    def commit(
+        self,
+        checkpoint: Committed,
+        *,
+        kept: int | None = None,
+        retain_interval: int | None = None,
+        spared: Spared = NOTHING_SPARED,
+    ) -> None:
         """List a checkpoint, and store the record.
 
-        kept: extra checkpoints that are not among this many newest ones leave the list. None keeps all.
+        kept, retain_interval: see `surplus_of`. Those checkpoints leave the list.
         spared: the checkpoints that stay too.
 
         Raises:
@@ -261,7 +279,10 @@ class Record(NativeCheckpointFormat[Committed]):
         listed.append(checkpoint)
         protected = last_good_paths(listed, spared)
         outdated = [entry.path for entry in listed[:-1] if entry.path in self.outdated]
-        surplus = [path for path in (*surplus_of(listed, kept), *outdated) if path not in protected]
+        if kept is None:  # no later commit would name the previous checkpoint again
+            outdated += [path for path in surplus_of(listed, None, retain_interval) if path not in outdated]
+        old = dict.fromkeys((*surplus_of(listed, kept, retain_interval), *outdated))
+        surplus = [path for path in old if path not in protected]
         self.outdated = [path for path in outdated if path in protected]
         self.checkpoints = [entry for entry in listed if entry.path not in surplus]
         try:
@@ -310,9 +331,16 @@ class Record(NativeCheckpointFormat[Committed]):
                 files.discard(link)
 
 
-def surplus_of(checkpoints: list[Committed], kept: int | None) -> list[str]:
-    """Return the paths of the extra checkpoints that are older than the newest `kept` whole ones."""
-    if not kept:
-        return []
+def surplus_of(checkpoints: list[Committed], kept: int | None, retain_interval: int | None = None) -> list[str]:
+    """Return the paths of the extra checkpoints that are older than the newest `kept` whole ones, except milestones.
+
+    Without `kept`, that is only the previous checkpoint if there is a `retain_interval`, and otherwise none.
+    """
     whole = [checkpoint for checkpoint in checkpoints if checkpoint.is_whole]
-    return [checkpoint.path for checkpoint in whole[:-kept] if checkpoint.is_extra]
+    old: list[Committed] = []
+    if kept:
+        old = whole[:-kept]
+    elif retain_interval is not None and whole[-1:] == checkpoints[-1:]:
+        old = whole[-2:-1]
+    milestones = milestone_paths(checkpoints, retain_interval)
+    return [checkpoint.path for checkpoint in old if checkpoint.is_extra and checkpoint.path not in milestones]

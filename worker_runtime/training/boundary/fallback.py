@@ -32,7 +32,7 @@ from ..data.resizing import refuse_unless_allowed
 from ..job_requests import report_checkpoint
 from ..runtime_notes import report_added_checkpoint
 from . import files
-from .checkpoint_record import Committed, Load, Record, last_good_paths, newest, surplus_of
+from .checkpoint_record import Committed, Load, Record, last_good_paths, milestone_paths, newest, surplus_of
 
 T = TypeVar("T")
 
@@ -236,6 +236,8 @@ class NativeCheckpoints:
             interval = "auto"
         if self._is_owed:
             return True
+        if (retained := settings.save_retain_interval) and step // retained > self._saved_step // retained:
+            return True
         if isinstance(interval, int):
             return step // interval > self._saved_step // interval
         return interval is not None and step >= self._saved_step + self._automatic_steps
@@ -269,7 +271,7 @@ class NativeCheckpoints:
         nbytes = self._sync_on_all_nodes(Path(path))
         findings = self._of_all_ranks(own_findings())
         witness = None
-        if round.settings.most_recent_k == 1 and not has_ended:
+        if round.settings.newest_kept == 1 and not has_ended:
             witness = choose_witness([each.latest_loss for each in findings])
         if round.rank == 0 and not os.path.exists(path):
             round.log(f"the framework has not written {path}, so no restart can resume from step {step}", "warning")
@@ -294,7 +296,8 @@ class NativeCheckpoints:
         self._automatic_steps, self.listed, self.spared = self._of_first_rank((interval, self.listed, self.spared))
         if round.rank == witness:
             kept = last_good_paths(self.listed, self.spared)
-            for previous in set(surplus_of(self.listed, 1)[-1:]) - kept:
+            surplus = surplus_of(self.listed, round.settings.most_recent_k, round.settings.save_retain_interval)
+            for previous in set(surplus[-1:]) - kept:
                 current_check().delete_after_next_loss(step, partial(files.discard, Path(previous)))
         self.note_saved(step)
         self._continued_at = ended
@@ -314,26 +317,34 @@ class NativeCheckpoints:
     ) -> None:
         """awaits_loss: keep the checkpoint that is the last good one if the next loss is not finite."""
         kept = self._round.settings.most_recent_k or self.kept
+        retain_interval = self._round.settings.save_retain_interval
         spared = self.spared
         if awaits_loss:
             spared = spared._replace(bad_step=checkpoint.step + 1)
         try:
-            record.commit(checkpoint, kept=kept, spared=spared)
+            record.commit(checkpoint, kept=kept, retain_interval=retain_interval, spared=spared)
         except OSError as error:
             self._warn_of_failed_write(record, error)
             return
         self.listed = list(record.checkpoints)
         if newest(self.listed) == checkpoint:
             seconds = time.monotonic() - began
-            if checkpoint.is_extra and not kept and self._round.settings.save is not None:
+            if checkpoint.is_extra and not (kept or retain_interval) and self._round.settings.save is not None:
                 report_added_checkpoint(checkpoint.step, checkpoint.path, seconds=seconds, nbytes=nbytes)
             else:
-                report_checkpoint(checkpoint.step, seconds=seconds, nbytes=nbytes)
+                report_checkpoint(checkpoint.step, seconds=seconds, nbytes=nbytes, path=checkpoint.path)
         record.delete_replaced(checkpoint)
+
+    @property
+    def milestones(self) -> set[str]:
+        """The paths that `save_retain_interval` keeps, also against the framework's own limit."""
+        return milestone_paths(self.listed, self._round.settings.save_retain_interval)
 
     def spares(self, path: str) -> bool:
         """Return whether a checkpoint that the framework would delete must stay. A later commit then deletes it."""
         path = os.path.abspath(path)
+        if path in self.milestones:
+            return True
         if path not in last_good_paths(self.listed, self.spared):
             return False
         if record := self._own_record:

@@ -11,6 +11,7 @@ from contextlib import suppress
 from .....protocol.checkpoints import CommitOrder, SaveId
 from ....format.commit_files import CommitFiles, write_commit_files
 from ....format.dcp_metadata import write_metadata
+from ....format.keep_mark import CheckpointKept, deleting
 from ....format.names import DCP_METADATA, MANIFEST, committed_name
 from ....format.save_index import BadSave
 from ....format.shards import read_manifest
@@ -150,4 +151,5 @@ def _limit_quarantined(replaced: ObjectPath, guard: Guard) -> None:
         }
         for directory in beyond_limit(marked_at, replaced):
             guard()
-            delete_data_directory(directory)
+            with suppress(CheckpointKept), deleting(directory):
+                delete_data_directory(directory)

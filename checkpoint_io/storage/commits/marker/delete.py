@@ -8,6 +8,7 @@ its record keeps its files, and the next job commits it again.
 """
 
 from .....protocol.checkpoints import SaveId
+from ....format.keep_mark import deleting
 from ....format.names import DCP_METADATA, MANIFEST, committed_name, sidecar_name
 from ...interface import Guard, unguarded
 from ...objects import ObjectPath
@@ -18,7 +19,23 @@ from .scan import inspect_record
 
 
 def delete(name: ObjectPath, save: SaveId, guard: Guard = unguarded) -> None:
-    """Delete the checkpoint `save` below `name`, committed or not."""
+    """Delete the checkpoint `save` below `name`, committed or not. Raises CheckpointKept."""
+    if _was_committed(name, save):
+        with deleting(data_directory(name, save)):
+            _delete(name, save, guard)
+    else:
+        _delete(name, save, guard)
+
+
+def _was_committed(name: ObjectPath, save: SaveId) -> bool:
+    """Whether a mark KEEP counts. A checkpoint may get that mark before a commit that never happens."""
+    manifest = read_commit(name).manifest
+    if manifest is not None and manifest.save == save:
+        return True
+    return any((data_directory(name, save) / mark).exists() for mark in (KEPT, REPLACED))
+
+
+def _delete(name: ObjectPath, save: SaveId, guard: Guard) -> None:
     directory = data_directory(name, save)
     notice = DELETED + directory.name.encode()
     has_name = _post_notice(name, save, notice, guard)

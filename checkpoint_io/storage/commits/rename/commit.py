@@ -15,6 +15,7 @@ from pathlib import Path
 from .....protocol.checkpoints import SaveId
 from .....protocol.host.files import NEW, delete_tree, remove_file, sync_directory, write_atomic
 from ....format.commit_files import write_commit_files
+from ....format.keep_mark import CheckpointKept
 from ....format.marks import mark_bad
 from ....format.names import (
     bad_name,
@@ -157,7 +158,10 @@ def _move_away(final: Path, there: FoundSave, new: Manifest, guard: Guard) -> bo
     if not _rename(final, target):
         if save_id_in(final) != new.save:
             guard()
-            delete_checkpoint(target, old_save.step)
+            try:
+                delete_checkpoint(target, old_save.step)
+            except CheckpointKept as error:
+                raise CommitFailed(f"{new.save} cannot be committed: {target} is kept; move it away") from error
         return False
     if not is_set_aside:
         mark_bad(target, there.why_replaced_by(new))
@@ -184,4 +188,5 @@ def _limit_quarantined(replaced: Path, guard: Guard) -> None:
         marked_at = {directory: (directory / QUARANTINED).stat().st_mtime_ns for directory in steps}
         for directory in beyond_limit(marked_at, replaced):
             guard()
-            delete_checkpoint(directory, steps[directory])
+            with suppress(CheckpointKept):
+                delete_checkpoint(directory, steps[directory])

@@ -14,6 +14,7 @@ from pathlib import Path
 
 from .....protocol.checkpoints import SaveId
 from .....protocol.host.files import TRASH, delete_tree, is_leftover, sync_directory
+from ....format.keep_mark import deleting
 from ....format.names import (
     bad_name,
     committed_name,
@@ -43,7 +44,8 @@ def delete(root: Path, save: SaveId, guard: Guard) -> Deletion:
         problems += delete_tree(root / name)
     for name in former_names:
         guard()
-        problems += delete_checkpoint(root / name, save.step)
+        if os.path.lexists(root / name):
+            problems += delete_checkpoint(root / name, save.step)
     owner = save_id_in(final)
     if owner == save:
         guard()
@@ -56,7 +58,18 @@ def delete(root: Path, save: SaveId, guard: Guard) -> Deletion:
 
 
 def delete_checkpoint(directory: Path, step: int) -> list[str]:
-    """Delete a checkpoint that is or was committed, but not the user's files in it. Return the errors."""
+    """Delete a checkpoint that is or was committed, but not the user's files in it. Return the errors.
+
+    Raises CheckpointKept.
+    """
+    try:
+        with deleting(directory):
+            return _delete_without_users_files(directory, step)
+    except OSError as error:
+        return [f"{directory} cannot be deleted: {error}"]
+
+
+def _delete_without_users_files(directory: Path, step: int) -> list[str]:
     try:
         _move_users_files_out(directory, step)
     except OSError as error:

@@ -51,7 +51,7 @@ from .operator_settings import OPERATOR
 
 REMEMBERED_SETTINGS = 16
 """How many different settings the job recognizes. A script may call `perdure.configure` several times."""
-WITH_SAVE = frozenset({SAVE, "save_interval", "most_recent_k", "on_busy", "lazy_save"})
+WITH_SAVE = frozenset({SAVE, "save_interval", "most_recent_k", "save_retain_interval", "on_busy", "lazy_save"})
 """The settings that are accepted or declined together with an optional `save`."""
 
 

@@ -276,6 +276,9 @@ def _is_durable_overdue(job: JobState, step: int) -> bool:
     if job.settings.save is None:
         return False
     durable_step = max(safety.durable_step(job, step), 0)
+    retain_interval = job.settings.save_retain_interval
+    if retain_interval is not None and step // retain_interval > durable_step // retain_interval:
+        return True
     interval = job.settings.save_interval
     if isinstance(interval, int):
         return step // interval > durable_step // interval

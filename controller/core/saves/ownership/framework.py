@@ -16,7 +16,7 @@ from ...state.job_state import JobState
 from ...state.operator import RequestPhase
 from ...state.training import CommittedStep
 from ..tiers import disk_space, untracked
-from ..tracking import lead_time, outcomes, progress
+from ..tracking import lead_time, notices, outcomes, progress
 from . import framework_failures, launches
 
 
@@ -73,6 +73,7 @@ def on_checkpoint(job: JobState, event: FrameworkCheckpoint) -> None:
     if event.seconds is not None:
         framework_failures.note_committed(job, save)
         launches.note_saved(job)
+        notices.note_commit(job, save, event.path)
         script.framework_nbytes = event.nbytes
         if event.is_kept:
             _note_kept(job, save)

@@ -47,11 +47,14 @@ def note_commit(job: JobState, step: int, nbytes: int, free_bytes: int | None) -
 def _coming(job: JobState, step: int, held: int) -> tuple[float, str]:
     """Return for how many further checkpoints the job needs room, and the reason as a clause."""
     planned = _until_last_step(job, step)
-    limit = job.settings.most_recent_k
+    limit = job.settings.newest_kept
     if limit is not None:
         needed = limit + 1 - held  # the oldest is deleted only after the next commit
         if planned is not None:
             needed = min(needed, planned)
+        if interval := job.settings.save_retain_interval:
+            needed = max(needed, 1) + _milestones_left(job, step, interval)
+            return needed, f"save_retain_interval={interval} needs room for {needed} more"
         return needed, f"most_recent_k={limit} needs room for {needed} more"
     if planned is not None:
         return planned, f"the job will keep about {planned} more until step {job.script.plan.last_step}"
@@ -61,6 +64,13 @@ def _coming(job: JobState, step: int, held: int) -> tuple[float, str]:
         return SCARCE, "the job keeps every checkpoint"
     per_s = (growth.commits - 1) / measured_s
     return max(per_s * HORIZON_S, SCARCE), f"the job keeps every checkpoint, about {math.ceil(per_s * 24 * 3600)} a day"
+
+
+def _milestones_left(job: JobState, step: int, interval: int) -> int:
+    plan = job.script.plan
+    if plan.round != job.round.index:
+        return 1  # the training's length is unknown
+    return max(plan.last_step // interval - step // interval, 0)
 
 
 def _until_last_step(job: JobState, step: int) -> int | None:
@@ -80,6 +90,8 @@ def _until_last_step(job: JobState, step: int) -> int | None:
 
 def _advice(job: JobState, capacity: int) -> str:
     """Return how to avoid a full disk. capacity: the number of checkpoints that fit, including the present ones."""
+    if job.settings.save_retain_interval is not None:
+        return "free some space, or start later jobs with a longer --save-retain-interval"
     # Leave room for one more, because the oldest is deleted only after the next commit.
     kept = min(capacity - 1, ADVISED_K)
     if not 0 < kept < (job.settings.most_recent_k or math.inf):

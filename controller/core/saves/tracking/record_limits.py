@@ -13,6 +13,7 @@ from .....protocol.host.grouping import grouped
 from ...state.job_state import JobState
 from ...state.saves import CheckpointRecord, TierState
 from ..trust import divergence
+from . import kept
 
 DELETED_RECORDS = 8
 """The number of the current round's deleted checkpoints whose records stay."""
@@ -69,6 +70,8 @@ def _old(job: JobState, records: list[CheckpointRecord]) -> list[CheckpointRecor
     def may_forget(record: CheckpointRecord) -> bool:
         if record.age >= recent[0].age or record.save in needed or record.local.is_present:
             return False
+        if record.is_kept and job.settings.newest_kept and not kept.is_multiple(job, record):
+            return False  # it is deleted if it loses its mark
         if record.durable_is_good:
             return True
         # A later scan would report a forgotten quarantined checkpoint as good, so its step must be unable to win.

@@ -35,7 +35,7 @@ from .....worker_runtime.training.job_requests import (
 )
 from .....worker_runtime.training.runtime_notes import orders_of
 from ...protocols import CheckpointOptions, SaveQueue
-from ...settings import set_options, warn_once
+from ...settings import retain_interval_of, set_options, warn_once
 from ..collectives import distributed, from_rank_zero, ranks_with
 from ..directory import (
     beyond_most_recent,
@@ -236,7 +236,7 @@ class MegatronSaves:
             return
         if is_persistent:
             directory = config.save
-            retain_interval = getattr(config, "save_retain_interval", None)
+            retain_interval = retain_interval_of(self._round, config)
         else:
             directory = non_persistent_root(config)
             retain_interval = None
@@ -357,16 +357,17 @@ class MegatronSaves:
             self._files.update_record()
             self._files.release_whole(save, is_last=save.step == self._framework.last_step)
         if save.root is not None:
-            protection.delete_later(save.step, partial(self._all_before, save.root, save.step))
+            protection.delete_later(save.step, partial(self._all_before, save.root, save))
         if self._is_in_whole_root(save):  # a logger would upload it, or name it as the job's newest checkpoint
             return
         for report in save.reports:
             report()
         save.fire()
 
-    def _all_before(self, root: Path, step: int) -> list[Path]:
-        """Return the checkpoints that `most_recent_k = 1` deletes after the commit of `step`."""
-        return without_steps(beyond_most_recent(root, step, 1), orders_of(self._round).rollback.spared)
+    def _all_before(self, root: Path, save: DurableSave) -> list[Path]:
+        """Return the checkpoints that `most_recent_k = 1` deletes after the commit of `save`."""
+        old = beyond_most_recent(root, save.step, 1, retain_interval=save.retain_interval)
+        return without_steps(old, orders_of(self._round).rollback.spared)
 
     def _find_missing_shard(self, save: DurableSave, checkpoint: Path) -> WriteFailure | None:
         """Fail a save if rank 0 cannot see a shard, which Megatron does not check. This is a collective call."""
@@ -386,14 +387,19 @@ class MegatronSaves:
         if not save.is_for_resume or self.record.is_overtaken(save):
             return
         seconds = monotonic() - save.began
+        path = f"{save.directory}/{committed_name(save.step)}"
         if save.origin.lacks:
             self._partial_save_s = seconds
             is_last = save.step == self._framework.last_step
-            report_partial_checkpoint(save.step, seconds=seconds, nbytes=nbytes, is_last=is_last, is_kept=save.is_kept)
+            report_partial_checkpoint(
+                save.step, seconds=seconds, nbytes=nbytes, is_last=is_last, is_kept=save.is_kept, path=path
+            )
         else:
             directories = [save.directory, *save_roots(self._framework.config.checkpoint)]
             seconds += self._partial_save_s
-            report_checkpoint_in(directories, save.step, seconds=seconds, nbytes=nbytes, is_kept=save.is_kept)
+            report_checkpoint_in(
+                directories, save.step, seconds=seconds, nbytes=nbytes, is_kept=save.is_kept, path=path
+            )
 
     def _is_in_whole_root(self, save: DurableSave) -> bool:
         return save.directory == absolute_location(whole_root(self._framework.config.checkpoint))

@@ -26,12 +26,14 @@ from ..directory import (
     LAST_FILES,
     beyond_most_recent,
     delete_checkpoints,
+    delete_unless_kept,
     is_abandoned,
     is_complete,
     is_kept,
     is_perdures,
     point_trackers,
     remove_trackers,
+    retire,
     save_roots,
     set_aside,
     steps_in,
@@ -165,12 +167,14 @@ class SaveFiles:
         checkpoint = root / committed_name(save.step)
         if checkpoint.exists() and tracked_step(root) == save.step:
             self._untrack(root, save.step)
-        if is_kept(checkpoint):
-            self._round.log(f"moved the kept checkpoint of step {save.step} to {set_aside(root, save.step)}")
-        elif is_complete(checkpoint) and (is_abandoned(checkpoint) or self.unrecorded_base is not None):
+        was_perdures = is_perdures(checkpoint)
+        is_left_behind = is_complete(checkpoint) and (is_abandoned(checkpoint) or self.unrecorded_base is not None)
+        if is_left_behind and not is_kept(checkpoint):
             moved = set_aside_abandoned(checkpoint)
             self._round.log(f"moved the abandoned checkpoint of step {save.step} to {moved}")
-        elif is_perdures(checkpoint):
+        elif checkpoint.is_dir() and not retire(checkpoint):
+            self._round.log(f"moved the kept checkpoint of step {save.step} to {set_aside(root, save.step)}")
+        elif was_perdures:
             delete_checkpoints([checkpoint])
         for name in (*LAST_FILES, ABANDONED):
             (checkpoint / name).unlink(missing_ok=True)
@@ -239,19 +243,18 @@ class SaveFiles:
             retained = f"step {retention.missing_step}, which save_retain_interval = {save.retain_interval} would keep"
             self._round.log(f"there is no checkpoint of {retained}; step {save.step} is kept in its place", "warning")
         try:
-            old = beyond_most_recent(root, save.step, keep)
-            if retention.deleted_step is not None:
+            old = beyond_most_recent(root, save.step, keep, retain_interval=save.retain_interval)
+            if retention.deleted_step is not None and keep <= 0:
                 old.append(root / committed_name(retention.deleted_step))
             old = without_last_good(without_steps(old, bases), spared)
             old += replaced_in(root, save.step, keep)
         except OSError as error:  # the new checkpoint is committed all the same
             self._round.log(f"cannot delete the old checkpoints in {root}: {error.strerror}", "warning")
             return
-        unmarked = filterfalse(is_kept, old)  # lazily, because a user may mark one while others are being deleted
         if old and save.is_scheduled:
-            threading.Thread(target=delete_checkpoints, args=(unmarked,)).start()
+            threading.Thread(target=delete_unless_kept, args=(old,)).start()
         else:
-            delete_checkpoints(unmarked)
+            delete_unless_kept(old)
 
     def release_whole(self, save: DurableSave, *, is_last: bool) -> None:
         """Delete the checkpoint in `whole_root` if the commit of `save` makes it unnecessary. Raises no `OSError`."""

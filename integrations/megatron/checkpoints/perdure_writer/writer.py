@@ -19,10 +19,10 @@ from math import inf
 from pathlib import Path
 from typing import Any, cast
 
-from .....checkpoint_io.format.names import saving_name
+from .....checkpoint_io.format.names import committed_name, saving_name
 from .....checkpoint_io.saving.handle import Saving
 from .....checkpoint_io.storage.commits.tracker import read_tracker
-from .....protocol.checkpoints import Tier
+from .....protocol.checkpoints import Tier, is_milestone
 from .....protocol.optional.switches import PRECAUTIONS
 from .....worker_runtime import Round
 from .....worker_runtime.training.boundary.updates import LongWork, has_group_of_all_ranks
@@ -30,14 +30,15 @@ from .....worker_runtime.training.checkpointer import checkpointer_of
 from .....worker_runtime.training.runtime_notes import cycle_of, risk_of
 from ...commands import declare_limits
 from ...protocols import TrainContext
-from ...settings import has_automatic_local_interval, warn_once
+from ...settings import has_automatic_local_interval, retain_interval_of, warn_once
 from ..collectives import first_of_any_rank, from_rank_zero, lowest, on_any_rank
 from ..directory import (
     beyond_most_recent,
-    delete_checkpoints,
+    delete_unless_kept,
     is_perdures,
     megatrons_steps_after,
     set_aside,
+    steps_in,
     tracked_step,
     whole_root,
 )
@@ -117,6 +118,8 @@ class PerdureWriter:
         self._cycle = cycle_of(round)
         self._awaited = deque[_AwaitedCommit]()
         self._is_checked = False
+        self._previous_step: int | None = None
+        """The step that `save_retain_interval` alone deletes if Megatron has written it."""
         self._precaution_step: int | None = None
         """The latest step that was saved before an evaluation. That checkpoint also serves as a local one."""
         self._precaution: Saving | None = None
@@ -137,6 +140,8 @@ class PerdureWriter:
             return
         self._source = source
         self._context = context
+        if retain_interval_of(self._round, self._config) and (self._config.most_recent_k or 0) <= 0:
+            self._previous_step = from_rank_zero(self._find_previous)
         self._mark_updates(context.optimizer, source)
         risk_of(self._round).rule_out_replicas(f"each rank of {self._framework.name} can save only its own state")
         if self._config.verify_integrity:
@@ -147,6 +152,12 @@ class PerdureWriter:
             local = {} if resume is None else {resume.step: chosen.origin if chosen and not chosen.root else None}
             steps = unloadable_steps(self._root, self._origin, layout_of(self._framework.config), local)
             declare_limits(self._round, self._config, {}, saves_itself=False, unloadable=steps)
+
+    def _find_previous(self) -> int | None:
+        """Return the step that the round continues, unless that is a multiple, or the training has gone back to it."""
+        step = self._framework.step
+        is_newest = steps_in(self._root)[:1] == [step]
+        return step if is_newest and not is_milestone(step, retain_interval_of(self._round, self._config)) else None
 
     def _delegate(self, why: str) -> None:
         self._source = None
@@ -342,24 +353,31 @@ class PerdureWriter:
         self._awaited.append(_AwaitedCommit(step, saving, is_repeated=True))
 
     def _delete_megatrons(self, step: int) -> None:
-        """Apply `most_recent_k` to the checkpoints that Megatron has written. The controller deletes only perdure's."""
+        """Apply the retention to the checkpoints that Megatron has written. The controller deletes only perdure's."""
         config = self._config
         if self._round.rank == 0:
             delete_whole(Path(whole_root(config)))  # an earlier job with `save_optim=False` may have left it
         if not self._is_default:
             return
         kept = config.most_recent_k or 0
+        retain_interval = retain_interval_of(self._round, config)
+        previous: list[Path] = []
+        if self._previous_step is not None and self._previous_step < step:
+            previous.append(self._root / committed_name(self._previous_step))
 
         def find_old() -> list[Path]:
-            old = beyond_most_recent(self._root, step, kept, config.save_interval or step)
-            return [path for path in old if not is_perdures(path)]
+            old = previous
+            if kept > 0:
+                every = config.save_interval or step
+                old = beyond_most_recent(self._root, step, kept, every, retain_interval=retain_interval)
+            return [path for path in old if path.exists() and not is_perdures(path)]
 
-        protection = store_divergence(config.save, step, keeps_one=kept == 1)
+        protection = store_divergence(config.save, step, keeps_one=kept == 1 or bool(previous))
         protection.delete_later(step, find_old)
-        if self._round.rank != 0 or kept <= 0:
+        if self._round.rank != 0:
             return
         if old := without_last_good(find_old(), protection.spared):
-            threading.Thread(target=delete_checkpoints, args=(old,)).start()
+            threading.Thread(target=delete_unless_kept, args=(old,)).start()
 
     def _agree(self, commit: _AwaitedCommit) -> _CommitState:
         return _CommitState(lowest(int(self._own_view(commit))))

@@ -24,7 +24,7 @@ from .....worker_runtime.training.checkpointer import checkpointer_of
 from .....worker_runtime.training.job_requests import report_detail
 from .....worker_runtime.training.runtime_notes import cycle_of, is_given, risk_of
 from ...protocols import LoopArguments
-from ...settings import has_automatic_local_interval, warn_once
+from ...settings import has_automatic_local_interval, retain_interval_of, warn_once
 from ..collectives import first_of_any_rank, on_any_rank
 from ..framework import Framework
 from ..kept_plan import KeptPlan
@@ -187,7 +187,7 @@ class MegatronStandbys:
     def _save_if_due(self, step: int, build_state: Callable[[], dict[str, Any]]) -> None:
         round = self._round
         checkpointer = checkpointer_of(round)
-        retain_interval = getattr(self._framework.config.checkpoint, "save_retain_interval", None)
+        retain_interval = retain_interval_of(self._round, self._framework.config.checkpoint)
         is_held_back = awaits_commit(step, self._saves.pending_steps, retain_interval, is_requested=self._is_requested)
         risk_of(round).are_standbys_paused = is_held_back
         if is_held_back:  # a local checkpoint that falls due meanwhile follows at the next step that is allowed

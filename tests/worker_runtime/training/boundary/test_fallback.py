@@ -231,6 +231,19 @@ def test_a_checkpoint_within_a_buffer_is_the_last_resort():
     assert opened().choose(partial, 10) == whole
 
 
+@pytest.mark.parametrize(("count", "left"), [(None, [1, 2, 10, 21, 27]), (2, [10, 21, 24, 27])])
+def test_save_retain_interval_keeps_the_first_checkpoint_from_each_multiple_on(count, left):
+    for step in (1, 2, 3):
+        save(opened(), step, is_requested=True)
+    native = opened(save_retain_interval=10, most_recent_k=count)
+    native.begin_steps(3, is_restored=False)
+    assert (native.is_due(9), native.is_due(10)) == (False, True)
+    for step in (5, 10, 15, 21, 24, 27):
+        save(native, step, is_requested=True)
+    assert sorted(map(int, os.listdir("out"))) == left
+    assert native.spares("out/10")  # from the framework's own limit
+
+
 def test_most_recent_k_keeps_the_scripts_checkpoints():
     native = opened(most_recent_k=1)
     for step in range(1, 6):
