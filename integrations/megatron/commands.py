@@ -38,8 +38,6 @@ def declare_limits(
     if round.rank != 0:
         return
     own = {"save": f"Megatron reads and writes that directory by itself: {UNMOVABLE_SAVE_FIX}"}
-    if saves_itself:
-        own["rollback"] = f"Megatron writes and loads this job's checkpoints by itself: {OWN_ROLLBACK}"
     if is_url(checkpoint.save):
         why = f"perdure cannot mark the checkpoints in {checkpoint.save}"
         own["keep"] = f"{why}: leave --keep out, and copy the checkpoint"

@@ -28,7 +28,7 @@ from ....protocol.training import TrainingRecord
 from ..saves.after_fault import relays
 from ..saves.orders import first_rank, first_writable
 from ..saves.ownership import launches
-from ..saves.resume import restores
+from ..saves.resume import restores, rollback
 from ..saves.risk import standby_history
 from ..saves.tiers import shard_replication
 from ..saves.tracking import extras
@@ -229,7 +229,14 @@ def _rank_orders(job: JobState, round: RoundState) -> RankOrders | None:
     if not (job.operator.values or job.operator.questions or is_accepted):
         return None
     orders = round.orders
-    return RankOrders(round.index, job.operator.values, orders.question, orders.order, accepts_resume=is_accepted)
+    return RankOrders(
+        round.index,
+        job.operator.values,
+        orders.question,
+        orders.order,
+        accepts_resume=is_accepted,
+        rollback=rollback.order_for_framework(job),
+    )
 
 
 def _shared_daemon_orders(job: JobState) -> DaemonOrders:

@@ -593,6 +593,8 @@ def _committed_among(records: list[CheckpointRecord]) -> CheckpointRecord | None
 
 def _mark_if_asked_to_keep(job: JobState, record: CheckpointRecord) -> None:
     """Exempt the first checkpoint from retention that fulfils a `perdure checkpoint --keep` or a rollback."""
+    if record.is_untracked:  # the request is for the framework's own checkpoint
+        return
     save = record.save
     for pending in job.operator.pending:
         if not pending.keeps or pending.phase is not RequestPhase.SAVING or pending.kept is not None:

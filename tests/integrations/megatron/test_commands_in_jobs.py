@@ -5,6 +5,7 @@ import pytest
 from ...faults.operator_commands import ask, steps_in
 from ...stubcuda.machine import NEW_RECOVERY_ACTION
 from ...suites import in_release
+from . import fp8_jobs
 from .held_jobs import holds, release, save, saved, wait_before
 from .jobs import BRIDGES, DEADLINE_S, SHORT, options, resumed_from, weights
 from .manual import assert_shown
@@ -57,13 +58,12 @@ def test_bridges_own_writer_saves_on_request(pretrain, undisturbed, tmp_path, ha
     checkpoint = {**({} if old else BRIDGES | LOCAL), "async_save": is_async, "save_interval": 4}
     job = pretrain(options("dp", holds(3), checkpoint=checkpoint), old=old, **({"save": root} if has_save else {}))
     wait_before(job, 3)
-    assert "--keep has no effect" in ask(job, "checkpoint", "--keep", code=1)
-    assert "--ckpt-step" in ask(job, "rollback", 3, code=1)
+    assert "no checkpoint of that step" in ask(job, "rollback", 3, code=1)
     ask(job, "set", "save_interval=7", "most_recent_k=2")
-    assert "the framework has saved step" in save(job, 3)
+    assert "the framework has saved step" in save(job, 3, "--keep")
     assert job.wait_end(DEADLINE_S) == 0, job.output()
     assert weights(job) == undisturbed(old=old)
-    assert (saved(job, "checkpoint"), steps_in(root)) == ([3, 7, 14, 20], [14, 20])
+    assert (saved(job, "checkpoint"), steps_in(root)) == ([3, 7, 14, 20], [3, 14, 20])
 
 
 @pytest.mark.release
@@ -76,13 +76,39 @@ def test_megatron_lms_own_writer_saves_on_request(pretrain, plain, tmp_path, arg
     }
     job = pretrain(given, script=script, standby_interval="off")
     wait_before(job, 3)
-    assert "--keep has no effect" in ask(job, "checkpoint", "--keep", code=1)
-    assert "--ckpt-step" in ask(job, "rollback", 3, code=1)
+    assert "no checkpoint of that step" in ask(job, "rollback", 3, code=1)
     ask(job, "set", "save_interval=7", "most_recent_k=2")
     assert "the framework has saved step" in save(job, 3)
     assert job.wait_end(DEADLINE_S) == 0, job.output()
     assert (saved(job, "checkpoint"), steps_in(root)) == ([3, 7, 12], [7, 12])
     assert resumed_from(job) == ([0] if arguments else [0, 3])
+    assert weights(job) == weights(plain({"arguments": ""}, script=script))
+
+
+@pytest.mark.release
+def test_an_fp8_job_goes_back_with_bridges_writer_and_keeps_its_bits(pretrain, plain_states, tmp_path):
+    root = tmp_path / "home" / "checkpoints"
+    checkpoint = {"save_interval": 2, "most_recent_k": 3}
+    given = fp8_jobs.fp8_options("delayed", ["hold:0:7"], checkpoint=checkpoint, train={"train_iters": 9})
+    job = pretrain(given, script=fp8_jobs.SCRIPT, nproc=1, standby_interval=1)
+    job.wait_for((job.home / "hold:0:7").exists, "step 7", DEADLINE_S)
+    assert "the nearest are 2, 4, 6" in ask(job, "rollback", 3, code=1)
+    assert "round 1 resumes from step 2; step 7 is saved" in save(job, 7, 2, action="rollback")
+    assert job.wait_end(DEADLINE_S) == 0, job.output()
+    assert (resumed_from(job), fp8_jobs.states(job)) == ([0, 2], plain_states(given, nproc=1))
+    assert (saved(job, "checkpoint"), steps_in(root)) == ([2, 4, 6, 7, 4, 6, 8, 9], [6, 7, 8, 9])
+    assert [path.parent.name for path in root.rglob("ABANDONED")] == ["iter_0000007"]
+
+
+@pytest.mark.release
+def test_megatron_lm_goes_back_with_its_own_writer_and_without_standbys(pretrain, plain, tmp_path):
+    root, script = tmp_path / "home" / "checkpoints", "tiny_megatron_lm.py"
+    arguments = "--save checkpoints --save-interval 4 --no-ckpt-fully-parallel-save --save-retain-interval 12"
+    job = pretrain({"arguments": arguments, "faults": holds(7)}, script=script, standby_interval="off")
+    wait_before(job, 7)
+    assert "round 1 resumes from step 4; step 7 is saved" in save(job, 7, 4, action="rollback")
+    assert job.wait_end(DEADLINE_S) == 0, job.output()
+    assert (resumed_from(job), steps_in(root)) == ([0, 4], [7, 12])
     assert weights(job) == weights(plain({"arguments": ""}, script=script))
 
 
