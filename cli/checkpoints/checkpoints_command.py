@@ -223,12 +223,16 @@ def settings_of_job(args: argparse.Namespace) -> tuple[str | None, str | None, i
     """Return the two checkpoint directories and `save_retain_interval` of a job's history. Raises CommandError."""
     try:
         run_dir = job_selection.find_controlled_job(args)  # never a guess, because `prune` deletes
-        settings = HistoryReader(run_dir or Path()).read()[-1].header.settings
-        if moved := read_changed(run_dir or Path()).get(SAVE):
-            settings = settings | {SAVE: str(moved.value)}
+        attempts = HistoryReader(run_dir or Path(), keeps_victims=False).read()
+        moved = read_changed(run_dir or Path()).get(SAVE)
     except (HistoryError, ConfigurationError) as error:
         raise UsageError(error) from None
-    save, local = (None if settings.get(name, "off") == "off" else settings[name] for name in (SAVE, LOCAL))
+    latest = attempts[-1]
+    settings = latest.header.settings
+    # The script may name the directories, and a requeued one has not done so before its first round.
+    trained = next((attempt for attempt in reversed(attempts) if attempt.rounds), latest).training
+    save = str(moved.value) if moved else latest.training.save or trained.save or None
+    local = settings.get(LOCAL) or trained.local or None
     if save is None and local is None:
         raise UsageError(f"the job of {run_dir} records no checkpoint directory; pass --save or --local")
     retain_interval = settings.get("save_retain_interval", "off")

@@ -20,7 +20,7 @@ from ...protocol.host.text import USER_TEXT_LIMIT, shortened
 from ...protocol.log_events.faults import FaultEvent
 from ...protocol.messages.controller_agent import ExitRecord, SlotPhase, SlotState
 from ...protocol.names import AgentName
-from ...protocol.settings import KNOBS, Settings
+from ...protocol.settings import KNOBS, LOCAL, Settings
 from ...protocol.training import training_id_of
 from ..core.job import Job
 from ..core.policies.placement import spares
@@ -32,6 +32,7 @@ from ..core.state.job_state import JobState
 from ..core.state.phase import JobPhase
 from ..core.state.roster import SlotRecord
 from ..core.state.round import RoundState
+from ..core.state.script import IMPLIED
 from .records import (
     ALIVE_INTERVAL_S,
     VERSION,
@@ -389,10 +390,12 @@ def _training_mark(state: JobState, round: RoundState) -> TrainingMark:
     first = round.assignments.get(0)
     script = "" if first is None else first.agent.program.rpartition(" ")[0]
     save = training.home or training.first_directory or state.save_directory or ""
+    is_implied = state.sources.get(LOCAL) == IMPLIED
+    local = "" if is_implied else state.settings.non_persistent_local_ckpt_dir or ""
     if training.record is None:
-        return TrainingMark(script, save)
+        return TrainingMark(script, save, local=local)
     former_ids = set(map(training_id_of, training.record.attempt_ids)) - {training.record.id}
-    return TrainingMark(script, save, state.attempt_id, tuple(sorted(former_ids)))
+    return TrainingMark(script, save, state.attempt_id, tuple(sorted(former_ids)), local)
 
 
 def _standings(state: JobState) -> tuple[NodeStanding, ...]:

@@ -98,12 +98,14 @@ class TrainingMark(msgspec.Struct, frozen=True, omit_defaults=True):
     save: the directory of the durable checkpoints, whichever writer saves them.
     attempt_id: see `protocol/training.py`. It includes the training's ID.
     former_ids: the IDs that the training had before its directory was moved.
+    local: the directory of the local checkpoints, if the launcher or the script has named one.
     """
 
     script: str = ""
     save: str = ""
     attempt_id: int = 0
     former_ids: tuple[int, ...] = ()
+    local: str = ""
 
 
 class RoundBegan(_Record, tag="began", frozen=True):

@@ -8,11 +8,12 @@ import pytest
 from perdure.cli.control import live_job
 from perdure.cli.job_selection import find_viewed_job
 from perdure.cli.main import build_parsers, main
+from perdure.controller.core.state.events import InventoryReceived, ScriptConfigured
 from perdure.controller.journal.run_directory import RunDirectory
 from perdure.protocol.host.process_id import this_process
 from perdure.protocol.run_files.endpoint import Endpoint
 
-from ..controller.synthetic_history import running
+from ..controller.synthetic_history import Past, running
 
 
 @pytest.fixture(autouse=True)
@@ -141,6 +142,28 @@ def test_checkpoints_takes_their_directory_or_their_job(save, tmp_path, capsys, 
     running(tmp_path / "perdure-runs" / "17", job="17", save=str(save))
     assert main(["checkpoints", *words.split(), "--json"]) == 0
     assert 20 in [json.loads(line)["step"] for line in capsys.readouterr().out.splitlines()]
+
+
+@pytest.mark.parametrize("name", ["save", "trainer_save_dir", "non_persistent_local_ckpt_dir"])
+@pytest.mark.parametrize("is_requeued", [False, True])
+def test_checkpoints_finds_the_directories_that_only_the_script_names(save, local, tmp_path, capsys, name, is_requeued):
+    run_dir = tmp_path / "perdure-runs" / "17"
+    directory = local if "local" in name else save
+    past = Past(run_dir / "attempt-1" if is_requeued else run_dir, job="17")
+    past.opened()
+    past.write(ScriptConfigured({name: str(directory)}))
+    past.attached()
+    past.write(InventoryReceived("n0", "tcp://n0", ()))
+    if is_requeued:  # its script has not started yet
+        Past(run_dir, job="17", attempt=2).opened()
+    assert main(["checkpoints", "17", "--json"]) == 0
+    of_job = capsys.readouterr().out
+    assert main(["checkpoints", "--local" if directory is local else "--save", str(directory), "--json"]) == 0
+    assert steps_in(of_job) == steps_in(capsys.readouterr().out) != []
+
+
+def steps_in(listing):
+    return [json.loads(line)["step"] for line in listing.splitlines()]
 
 
 def test_prune_never_leaves_the_given_directory_for_that_of_its_job(save, tmp_path, capsys):
