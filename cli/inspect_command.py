@@ -12,10 +12,11 @@ from ..controller.history.reader import HistoryReader
 from ..controller.history.records import HistoryError
 from ..controller.model.build import attempts_of_job, build_model
 from ..controller.model.types import JobModel
-from ..controller.views.details import format_history, format_round
+from ..controller.views.details import format_history, format_round, wrapped
 from ..controller.views.json_lines import encode_round
 from ..controller.views.summary import summary
 from ..controller.views.terminal import console_for, render
+from ..controller.views.wrapping import screen_width, wrap
 from ..protocol.exit_codes import ExitCode
 from ..protocol.host.host_lists import compress, is_plain_name
 from ..protocol.host.text import shell_word
@@ -50,7 +51,7 @@ def main(args: argparse.Namespace) -> int:
         by_round = {each.round: each for each in incidents if each.attempt == history.header.attempt}
         print_lines(encode_round(history, round, by_round.get(round.index)).decode() for round in rounds)
     elif args.round is not None:
-        print_lines(format_round(history, rounds[0], all_frames=args.all_frames))
+        print_lines(wrapped(format_round(history, rounds[0], all_frames=args.all_frames), screen_width()))
     else:
         print_lines(_summary(list(attempts), args, reader.path))
     for attempt in attempts:
@@ -62,17 +63,19 @@ def main(args: argparse.Namespace) -> int:
 def _summary(attempts: list[AttemptHistory], args: argparse.Namespace, path: Path) -> Iterator[str]:
     has_details = args.details or args.all_frames
     model = build_model(attempts, time.time())
-    yield from render(console_for(sys.stdout), summary(model, is_complete=has_details))
+    console = console_for(sys.stdout)
+    console.width = width = screen_width()
+    yield from render(console, summary(model, is_complete=has_details))
     if advice := node_advice(model, attempts[-1], path):
-        yield from ("", advice)
+        yield from ("", *wrap(advice, width))
     for attempt in attempts if has_details else ():
         yield ""
-        yield from format_history(attempt, all_frames=args.all_frames)
+        yield from wrapped(format_history(attempt, all_frames=args.all_frames), width)
     if not has_details:
         yield ""
         attempt = "" if args.attempt is None else f" --attempt {args.attempt}"
         command = f"perdure inspect {shell_word(str(path.absolute()))}{attempt} --details"
-        yield f"for the stacks and events of all rounds (--round N shows one): {command}"
+        yield from wrap(f"for the stacks and events of all rounds (--round N shows one): {command}", width)
 
 
 def _until_attempt(attempts: list[AttemptHistory], number: int | None) -> list[AttemptHistory]:

@@ -30,8 +30,9 @@ from .core.saves.ownership.framework_failures import describe_stall
 from .core.saves.tracking.lead_time import Pace
 from .core.state.commands import Command, Log
 from .core.state.events import Event, SetbackFound
-from .core.state.phase import IN_THE_FUNCTION
+from .core.state.phase import ENDING, IN_THE_FUNCTION
 from .core.stragglers.search import StragglerDetector
+from .cost_lines import CostLines, new_cost_lines
 from .history.progress import AGE_SHARE, ProgressTracker, rank_times
 from .history.reader import HistoryReader
 from .history.recorder import HistoryRecorder, line_record
@@ -51,7 +52,7 @@ from .history.writer import HistoryWriter
 from .lingering_ranks import LingeringRanks, is_after_training
 from .log.logbook import Logbook
 from .model.build import build_model
-from .model.types import Goodput
+from .model.types import Goodput, JobModel
 from .progress_lines import ProgressLines
 
 RANK_TIMES_INTERVAL_S = 600.0
@@ -67,6 +68,8 @@ SPARES_INTERVAL_S = 10.0
 
 FLUSH_TIMEOUT_S = 1.0
 READ_TIMEOUT_S = 4.0
+READ_SHARE = 0.05
+"""The largest share of its time in which the controller reads the history for the costs of faults."""
 
 SLOWEST = 3
 """How many of the slowest ranks the live status names."""
@@ -88,6 +91,7 @@ class JobMonitor:
         self._began = self._rank_times_at = self._waiting_since = self.now()
         self._wait: tuple[object, ...] = ()
         self._lines = ProgressLines()
+        self._costs = CostLines(job.state.round.index)
         self._lingering = LingeringRanks(self._began)
         self._slowest: tuple[SlowRank, ...] = ()
         self._sample = 0
@@ -133,6 +137,7 @@ class JobMonitor:
             for record in records:
                 if type(record) is RoundFailed:
                     self._lines.note_fault(record.round, record.at)
+                    self._costs.note_fault(record.round, self.step)
 
     def _time_restart(self, at: float) -> None:
         line = self._restarts.follow(self._job.state, at)
@@ -176,9 +181,42 @@ class JobMonitor:
         return []
 
     async def run(self) -> None:
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._watch_costs)
+            while True:
+                self.refresh()
+                await trio.sleep(STATUS_INTERVAL_S)
+
+    async def _watch_costs(self) -> None:
         while True:
-            self.refresh()
-            await trio.sleep(STATUS_INTERVAL_S)
+            began = trio.current_time()
+            await self.log_costs()
+            await trio.sleep(max(STATUS_INTERVAL_S, (trio.current_time() - began) / READ_SHARE))
+
+    async def log_costs(self) -> None:
+        """Log the cost of each fault that the training has caught up with. A slow disk delays only these lines."""
+        sample = self._progress.latest
+        if sample is None or not self._costs.is_due(sample) or self._job.state.phase in ENDING:
+            return
+        await self.flush()
+        if not self._writer.wait(0.0):
+            return
+        model, lines = await run_abandonable(self._read_model)
+        if self._job.state.phase in ENDING:  # `goodput` logs them
+            return
+        with self._contained():
+            self._costs.await_next(model, sample)
+            for line in lines:
+                self._log.write(line)
+                self._writer.append([line_record(line, self.now())])
+
+    def _read_model(self) -> tuple[JobModel | None, list[Log]]:
+        """Return the job's model unless its history is unreadable, and the costs that are not logged. This blocks."""
+        with self._contained(), contextlib.suppress(HistoryError):
+            attempts = HistoryReader(self._run_dir, keeps_victims=False).read()
+            model = build_model(attempts, self.now())
+            return model, list(new_cost_lines(attempts[-1], model))
+        return None, []
 
     async def watch_lingering(self, send: Callable[[AgentName, RequestStacks], object]) -> None:
         """Sample the ranks' stacks after the training, and warn of ranks that stay at one line."""
@@ -215,15 +253,15 @@ class JobMonitor:
         await run_abandonable(self._writer.wait, FLUSH_TIMEOUT_S)
 
     async def goodput(self) -> Goodput | None:
-        """Return the job's goodput, or None if its history cannot be read within READ_TIMEOUT_S. Call `flush` first."""
+        """Return the ended job's goodput, and log the costs of its last faults. Call `flush` first.
 
-        def read() -> Goodput | None:
-            with self._contained(), contextlib.suppress(HistoryError):
-                attempts = HistoryReader(self._run_dir, keeps_victims=False).read()
-                return build_model(attempts, self.now()).goodput
-
+        Return None if the history cannot be read within READ_TIMEOUT_S.
+        """
         with trio.move_on_after(READ_TIMEOUT_S if self._writer.wait(0.0) else 0.0):
-            return await run_abandonable(read)
+            model, lines = await run_abandonable(self._read_model)
+            for line in lines:
+                self._log.write(line)
+            return None if model is None else model.goodput
 
     def close(self, *, is_replaced: bool) -> None:
         if is_replaced:

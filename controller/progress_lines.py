@@ -65,7 +65,7 @@ class ProgressLines:
         seconds = round(at - self._fault_at, 3)
         self._fault_at = None
         text = f"step {step} finished {lasting(seconds)} after the fault was detected"
-        yield ContinuedEvent(text, step=step, seconds=seconds)
+        yield ContinuedEvent(text, brief=f"step {step} has finished", step=step, seconds=seconds)
 
     def after_status(self, job: JobState, live: LiveStatus) -> Iterator[LogEvent]:
         """Yield a line if the job has waited or made no progress for long."""

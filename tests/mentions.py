@@ -3,6 +3,11 @@
 import re
 
 
+def unwrapped(text):
+    """Return the words of a wrapped text, such as the output of `perdure inspect`, on one line."""
+    return " ".join(text.split())
+
+
 class Mentions:
     """Equals a text with a line that has the terms in order. "step 1" matches neither "step 10" nor "step 1-3".
 

@@ -110,7 +110,9 @@ def _while_waiting(attempt: AttemptHistory, live: LiveStatus) -> Health:
     follows_fault = any(round.failure is not None for round in attempt.rounds[-2:]) and live.progress is None
     if follows_fault or live.disconnected_agents or attempt.latest.failure is not None:
         return Health(HealthState.RECOVERING, (reason,))
-    return Health(HealthState.STARTING if live.progress is None else HealthState.HEALTHY, (reason,))
+    # Between the rounds of a planned restart, the progress is still that of the previous round.
+    is_training = live.progress is not None and live.phase != "planning"
+    return Health(HealthState.HEALTHY if is_training else HealthState.STARTING, (reason,))
 
 
 def _while_training(attempt: AttemptHistory, live: LiveStatus, incidents: Sequence[Incident], run_dir: str) -> Health:

@@ -417,6 +417,11 @@ def _has_several_agents(attempt: AttemptHistory) -> bool:
     )
 
 
+def _cost_s(setback: IncidentCost) -> float | None:
+    """Return the cost that the log has stated, if any. The steps since then would change the estimate a little."""
+    return next((line.fields["seconds"] for line in setback.round.logged("cost")), setback.cost_s)
+
+
 def _incident(setback: IncidentCost, remedy: Remedy, action: str) -> Incident:
     round = setback.round
     incident = Incident(
@@ -431,7 +436,7 @@ def _incident(setback: IncidentCost, remedy: Remedy, action: str) -> Incident:
         action=action,
         restart_s=None if setback.entered is None else max(setback.entered - setback.detected, 0.0),
         lost_steps=setback.lost_steps,
-        cost_s=setback.cost_s,
+        cost_s=_cost_s(setback),
         is_open=setback.is_open,
         is_rolled_back=setback.is_rolled_back,
     )

@@ -24,9 +24,10 @@ from ..model.restarts import restart_into
 from .frames import without_own_frames
 from .restarts import describe_parts, describe_slowest
 from .words import duration, exit_code_name
+from .wrapping import wrap_after
 
 EVENTS_WITH_OWN_ROW = frozenset(
-    {"fault", "hang", "killed", "running", "recovered", "complete", "ending", "checkpoint", "restored"}
+    {"fault", "hang", "killed", "running", "recovered", "complete", "ending", "checkpoint", "restored", "cost"}
 )
 """Log events that a block shows in dedicated rows rather than under "events"."""
 
@@ -37,6 +38,7 @@ CHECKPOINTS = 6
 """Without `--round`, a block shows at most these numbers of traceback lines, other faults, events and checkpoints."""
 
 _LABEL = 11
+_HEADING = 10
 _EDGE = "| "
 
 T = TypeVar("T")
@@ -63,6 +65,16 @@ def format_round(history: AttemptHistory, round: RoundHistory, *, all_frames: bo
     return _Blocks(history, full=True, all_frames=all_frames).block(round)
 
 
+def wrapped(lines: Iterable[str], width: int) -> Iterator[str]:
+    """Wrap the lines of a history or a round. Tracebacks and stacks keep their lines."""
+    for line in lines:
+        indent = len(f"  {'':<{_LABEL}} ") if line.startswith(" ") else _HEADING
+        if line.startswith(_EDGE, indent):
+            yield line
+        else:
+            yield from wrap_after(line, indent, width)
+
+
 class _Blocks:
     """Formats the rounds of one attempt. A text that has been shown, such as a traceback, is not repeated."""
 
@@ -85,6 +97,7 @@ class _Blocks:
                 yield _row("resumed", f"from {_describe_resume(round.resume, round.sources)}")
             yield from _rows("saved", self._timed(round.logged("checkpoint"), CHECKPOINTS, round))
             yield _row(*self._result(round))
+            yield from _rows("cost", (line.text for line in round.logged("cost")))
             if round.failure is not None:
                 yield from self._failure(round, round.failure)
         yield from _rows("events", self._timed(_events(round), EVENTS, round))

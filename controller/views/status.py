@@ -8,9 +8,9 @@ from rich.console import Group, RenderableType
 from rich.text import Text
 
 from ...protocol.host.text import counted, shortened
-from ..model.types import PART_LABELS, HealthState, JobModel, Part, SavedStep
-from .terminal import incident_cause, incident_cost, incident_time, labelled, literal, state_style, table, unwrapped
-from .words import describe_move, describe_resumes, duration
+from ..model.types import PART_LABELS, HealthState, Incident, JobModel, Part, SavedStep
+from .terminal import incident_cause, incident_time, labelled, literal, state_style, table, unwrapped
+from .words import describe_move, describe_resumes, duration, incident_cost
 
 RECENT_INCIDENTS = 3
 NODES = 3
@@ -36,11 +36,17 @@ def status_screen(model: JobModel) -> RenderableType:
     )
     parts: list[RenderableType] = [head, labelled(_rows(model))]
     if recent := model.incidents[-RECENT_INCIDENTS:]:
-        rows = ((incident_time(model, e), shortened(e.node, 20), incident_cost(e), incident_cause(e)) for e in recent)
-        parts += ["", table(("incident at", "node", "cost", "root cause"), rows, is_cut=True)]
+        rows = (_incident_row(model, each) for each in recent)
+        parts += ["", table(("incident at", "step", "node", "cost", "root cause"), rows, is_cut=True)]
     if model.gaps or "faults" in model.health.problems:
         parts += ["", unwrapped(f"for details: perdure inspect {model.quoted_run_dir}")]
     return Group(*parts)
+
+
+def _incident_row(model: JobModel, incident: Incident) -> tuple[str, ...]:
+    step = "?" if incident.step is None else str(incident.step)
+    node = shortened(incident.node, 20)
+    return incident_time(model, incident), step, node, incident_cost(incident), incident_cause(incident)
 
 
 def _rows(model: JobModel) -> Iterator[tuple[str, str]]:
@@ -88,7 +94,8 @@ def _step(model: JobModel) -> str:
 
 def _has_rate(model: JobModel) -> bool:
     """Whether the recent time per step describes the job: it trains, or it has ended."""
-    return model.health.state not in (HealthState.STALLED, HealthState.UNRESPONSIVE, HealthState.RECOVERING)
+    idle = HealthState.STARTING, HealthState.STALLED, HealthState.UNRESPONSIVE, HealthState.RECOVERING
+    return model.health.state not in idle
 
 
 def _checkpoint(saved: SavedStep, now: float) -> str:

@@ -1,17 +1,18 @@
 """The summary with which `perdure inspect` starts: the job's end, its incidents, failing nodes and goodput."""
 
-from collections.abc import Iterator, Sequence, Sized
+from collections.abc import Iterable, Iterator, Sequence, Sized
 from typing import TypeVar
 
-from rich.console import Group, RenderableType
+from rich.console import Console, ConsoleOptions, Group, RenderableType, RenderResult
 from rich.text import Text
 
 from ...protocol.config.timeout_advice import with_advice
 from ...protocol.host.text import counted
 from ..core.state import wording
+from ..log.lines import one_line
 from ..model.types import PART_LABELS, Goodput, HealthState, Incident, JobModel, Restart
 from . import restarts
-from .terminal import incident_cause, incident_cost, incident_time, labelled, literal, state_style, table
+from .terminal import incident_cause, incident_time, literal, state_style, table
 from .words import (
     date_and_time,
     describe_gap,
@@ -20,13 +21,30 @@ from .words import (
     describe_resumes,
     duration,
     exit_code_name,
+    incident_cost,
 )
+from .wrapping import wrap
 
 INCIDENTS, RESTARTS, RESUMES, REQUESTS, GAPS = 40, 10, 5, 10, 5
 """The summary shows at most the last this many of each, unless it is complete."""
 
 
 T = TypeVar("T")
+
+
+class _Paragraphs:
+    """An indented list of labels and texts, which wrap between words and outside commands."""
+
+    def __init__(self, rows: Iterable[tuple[str, str]]) -> None:
+        self._rows = list(rows)
+
+    def __rich_console__(self, console: Console, options: ConsoleOptions) -> RenderResult:
+        longest = max((len(label) for label, _ in self._rows), default=0)
+        for label, text in self._rows:
+            head = f"  {label:<{longest}}  "
+            for line in wrap(one_line(text), options.max_width - len(head)):
+                yield Text.assemble((head, "dim"), line, no_wrap=True, overflow="ignore")
+                head = " " * len(head)
 
 
 def summary(model: JobModel, *, is_complete: bool = False) -> RenderableType:
@@ -41,16 +59,16 @@ def summary(model: JobModel, *, is_complete: bool = False) -> RenderableType:
     if shown := last(model.restarts, RESTARTS):
         parts += _section(f"{_count(shown, model.restarts, 'restart')}, in seconds", *_restarts(model, shown))
     if moves := last(model.moves, INCIDENTS):
-        rows = labelled((date_and_time(move.at), describe_move(move)) for move in moves)
+        rows = _Paragraphs((date_and_time(move.at), describe_move(move)) for move in moves)
         parts += _section(_count(moves, model.moves, "preventive move"), rows)
     if losses := last(model.lost_work, INCIDENTS):
-        rows = labelled((date_and_time(at), text) for at, text in losses)
+        rows = _Paragraphs((date_and_time(at), text) for at, text in losses)
         parts += _section("more work was lost than stated", rows, is_warning=True)
     if resumes := last(model.resumes, RESUMES):
-        rows = labelled((date_and_time(resume.at), resume.text) for resume in resumes)
+        rows = _Paragraphs((date_and_time(resume.at), resume.text) for resume in resumes)
         parts += _section(f"resumes: {describe_resumes(model)}", rows, is_warning=bool(model.exactness.warning))
     if requests := last(model.requests, REQUESTS):
-        rows = labelled((date_and_time(at), text) for at, text in requests)
+        rows = _Paragraphs((date_and_time(at), text) for at, text in requests)
         parts += _section(_count(requests, model.requests, "operator request"), rows)
     parts += _section(f"goodput {describe_goodput(model.goodput)}", _shares(model.goodput))
     if gaps := [literal(f"  {describe_gap(gap)}") for gap in last(model.gaps, GAPS)]:
@@ -94,22 +112,27 @@ def _head(model: JobModel) -> Iterator[RenderableType]:
     if model.failovers:
         last = date_and_time(model.failovers[-1])
         rows.append(("controller", f"{counted(len(model.failovers), 'failover')}, the last at {last}"))
-    yield labelled(rows)
+    yield _Paragraphs(rows)
 
 
 def _incidents(model: JobModel, shown: Sequence[Incident]) -> Iterator[RenderableType]:
-    has_attempts = any(each.attempt != model.attempt for each in shown)
-    headers = ("time", "attempt/round" if has_attempts else "round", "root cause", "node", "cost", "action")
-    rounds = [f"{f'{each.attempt}/' if has_attempts else ''}{each.round}" for each in shown]
-    rows = (
-        (incident_time(model, each), round, incident_cause(each), each.node, incident_cost(each), each.action)
-        for each, round in zip(shown, rounds, strict=True)
-    )
-    yield table(headers, rows)
+    yield _Paragraphs(row for incident in shown for row in _incident_rows(model, incident))
     if model.repeated_nodes:
         nodes = wording.listing(f"{node} ({count} times)" for node, count in model.repeated_nodes.items())
         yield ""
         yield Text.assemble(("nodes that failed repeatedly: ", "bold red"), literal(nodes))
+
+
+def _incident_rows(model: JobModel, incident: Incident) -> Iterator[tuple[str, str]]:
+    where = ["no step known" if incident.step is None else f"after step {incident.step}"]
+    if incident.attempt != model.attempt:
+        where.append(f"attempt {incident.attempt}")
+    where.append(f"round {incident.round}")
+    if incident.node:
+        where.append(f"node {incident.node}")
+    yield incident_time(model, incident), incident_cause(incident)
+    yield "", f"{', '.join(where)}; cost: {incident_cost(incident)}"
+    yield "", f"action: {incident.action}"
 
 
 def _restarts(model: JobModel, shown: Sequence[Restart]) -> Iterator[RenderableType]:
@@ -126,11 +149,11 @@ def _restarts(model: JobModel, shown: Sequence[Restart]) -> Iterator[RenderableT
     if mean := restarts.describe_mean(model.restarts):
         remarks.insert(0, ("mean", mean))
     if remarks:
-        yield labelled(remarks)
+        yield _Paragraphs(remarks)
 
 
 def _shares(goodput: Goodput) -> RenderableType:
-    return labelled(
+    return _Paragraphs(
         (PART_LABELS[part], f"{seconds / goodput.wall_s * 100:5.1f} %  {duration(seconds)}")
         for part, seconds in goodput.seconds.items()
         if seconds >= 0.0005

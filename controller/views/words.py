@@ -3,9 +3,11 @@
 import time
 
 from ...protocol.exit_codes import ExitCode
+from ...protocol.faults import FaultKind
 from ...protocol.host.text import counted
 from ..history.records import AttemptEnded, RecordsLost
-from ..model.types import PART_LABELS, Goodput, JobModel, Move, Part
+from ..model.incidents import ATTEMPT_LOST
+from ..model.types import PART_LABELS, Goodput, Incident, JobModel, Move, Part
 
 UNKNOWN_SHARE = 0.005
 """A smaller share of unknown time is not mentioned beside the goodput."""
@@ -23,6 +25,28 @@ def describe_goodput(goodput: Goodput | None) -> str:
     if seconds[Part.UNKNOWN] > UNKNOWN_SHARE * goodput.wall_s:
         notes.append(f"unknown: {duration(seconds[Part.UNKNOWN])}")
     return f"{goodput.ratio * 100:.1f} % of {duration(goodput.wall_s)} ({', '.join(notes)})"
+
+
+def incident_cost(incident: Incident) -> str:
+    """Return a phrase such as `14.2 s, 5 steps`.
+
+    The time is unknown until training is back at its step. A lower bound would mislead, because the restart may take
+    a fraction of a second and the lost steps hours.
+    """
+    if incident.cost_s is None:
+        cost = "not timed"
+    elif incident.is_rolled_back:
+        cost = "unknown after a rollback"
+    elif incident.is_open:
+        cost = "not caught up"
+    else:
+        cost = duration(incident.cost_s)
+    if incident.lost_steps is None:
+        return cost
+    steps = counted(incident.lost_steps, "step")
+    if incident.rank is None and incident.kind in (ATTEMPT_LOST, FaultKind.AGENT_LOST.value):
+        steps = f"at least {steps}"  # no process was left to report the steps since the last record
+    return f"{cost}, {steps}"
 
 
 def describe_move(move: Move) -> str:

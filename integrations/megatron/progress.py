@@ -26,6 +26,7 @@ from ...worker_runtime.training.runtime_notes import (
     cycle_of,
     declare_boundaries,
     note_steps_begin,
+    report_last_step,
     report_training_phase,
 )
 from ...worker_runtime.training.script_group import ScriptGroup
@@ -149,6 +150,8 @@ class LoopProgress:
     def on_train_end(self) -> None:
         """Megatron has left its loop. Callbacks may now export the model, and the last evaluations follow."""
         if self._step is not None and not self._has_trained and self.round.rank == 0:
+            if self._finished_steps() > self._step:  # it has skipped all further steps, which is no early exit
+                report_last_step(self._step)
             report_training_phase(has_ended=True)
         self._has_trained = True
         self._report_activity()

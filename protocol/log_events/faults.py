@@ -311,6 +311,15 @@ class ContinuedEvent(LogEvent, tag="continued", frozen=True, kw_only=True):
     """The time from the detection of the fault to the end of that step."""
 
 
+class CostEvent(LogEvent, tag="cost", frozen=True, kw_only=True):
+    """The training is back at the step of a fault. `perdure inspect` and the report show the same cost."""
+
+    seconds: float
+    """The time from the fault until then, without the cost of later faults."""
+    lost_steps: int | None
+    """The number of repeated steps, if it is known."""
+
+
 class StragglerEvent(LogEvent, tag="straggler", frozen=True, kw_only=True):
     """A rank became slow, recovered, or was not replaced.
 

@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 
+from ..mentions import unwrapped
 from ..warm import LightPopen, run_warm
 
 PERDURE = Path(sys.executable).with_name("perdure")
@@ -79,10 +80,10 @@ def test_the_history_of_a_finished_job(run_dir: Path) -> None:
     done = inspect(run_dir, "--details")
     assert (done.returncode, done.stderr) == (0, "")
     assert "job demo, attempt 1: ended with code 0 (COMPLETED)" in done.stdout
-    assert "/train.py:9, after 0 steps\n" in done.stdout
+    assert "/train.py:9, after 0 steps " in unwrapped(done.stdout)
     assert "killed by SIGKILL" in done.stdout
-    assert " takes rank 0; after rank " in done.stdout
-    assert "; 2 ranks, 0 hot spares; " in done.stdout
+    assert " takes rank 0; after rank " in unwrapped(done.stdout)
+    assert "; 2 ranks, 0 hot spares; " in unwrapped(done.stdout)
     assert inspect(run_dir / "journal", "--details").stdout == done.stdout
 
 

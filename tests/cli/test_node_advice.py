@@ -66,7 +66,7 @@ def test_the_commands_of_inspect_name_their_job(tmp_path, monkeypatch, capsys, a
     past = failing_twice_on_n0(tmp_path / name)
     monkeypatch.chdir(tmp_path)
     assert main(["inspect", f"./{name}", "--attempt", "1"]) == 0
-    drain, details = re.findall(r"^(?:to|for) .*?: (perdure .*)$", capsys.readouterr().out, re.MULTILINE)
+    drain, details = re.findall(r"^(?:to|for) .*?:\s(perdure .*)$", capsys.readouterr().out, re.MULTILINE)
     monkeypatch.chdir("/")
     assert (paste(drain), paste(details), asked) == (0, 0, [(past.path, "n0")])
     assert "--attempt 1" in details

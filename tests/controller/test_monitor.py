@@ -12,22 +12,26 @@ from pathlib import Path
 
 import msgspec
 import pytest
+import trio
 
 from perdure.cli.main import main
 from perdure.controller.core.policies.placement.spares import hot_spares
 from perdure.controller.core.state.events import InventoryReceived, SavesReported, StopAsked
-from perdure.controller.core.state.phase import Timer
+from perdure.controller.core.state.phase import JobPhase, Timer
 from perdure.controller.exporter.notifications import NotificationFinder
 from perdure.controller.history.reader import HistoryReader
 from perdure.controller.log.logbook import Logbook
 from perdure.controller.model.build import build_model
 from perdure.controller.model.types import Health, Reason
 from perdure.controller.monitor import SPARES_INTERVAL_S, JobMonitor
+from perdure.controller.report.page import render_page
 from perdure.controller.views.status import status_record, status_screen
 from perdure.controller.views.summary import summary
-from perdure.controller.views.terminal import console_for, incident_cost, render
+from perdure.controller.views.terminal import console_for, render
+from perdure.controller.views.words import incident_cost
 from perdure.protocol.checkpoints import SaveEvent, SaveId, SaveReport, Tier
 from perdure.protocol.control.script_requests import TrainingPhase
+from perdure.protocol.messages.controller_agent import SlotPhase
 from perdure.protocol.reports.round_progress import LongPass, Pass, RanksStopped, RoundProgress
 from perdure.protocol.reports.step_times import StepTimes
 
@@ -256,14 +260,83 @@ def test_the_wait_after_the_training_is_not_called_a_declared_pause(training):
 
 
 @pytest.mark.parametrize(("first_ping", "seconds"), [(11, 31), (10, 32)])
-def test_the_first_new_step_after_a_fault_is_logged(training, first_ping, seconds):
+def test_the_first_new_step_after_a_fault_is_logged(training, monkeypatch, first_ping, seconds):
+    lines = []
+    write = training.logbook.write
+    monkeypatch.setattr(training.logbook, "write", lambda line: (lines.append(line), write(line)))
     training.failed(0, 1, step=10)
     training.trained(0, range(11, 12), 0.0)  # a late report of the failed round
     training.gathered(0, 0, 1, 2)
     training.entered(1, 0, 1, 2)
     training.wait(30.0)
     training.trained(1, range(first_ping, 15))
-    assert training.console("CONTINUED") == [f"step 11 finished {seconds} s after the fault was detected"]
+    assert training.console("CONTINUED") == ["step 11 has finished"]
+    assert [line.fields["seconds"] for line in lines if line.event == "continued"] == [pytest.approx(seconds, abs=0.5)]
+
+
+def log_costs(job):
+    job.model()
+    trio.run(job.monitor.log_costs)
+
+
+def test_a_fault_has_one_cost_on_the_console_and_in_all_views(training):
+    training.recover(step=10)
+    training.wait(30.0)
+    training.trained(1, range(6, 10))
+    log_costs(training)
+    assert training.model().incidents[0].is_open
+    training.trained(1, range(10, 11))
+    log_costs(training)
+    training.trained(1, range(11, 200), 4.0)  # these would change the estimate
+    log_costs(training)
+    trio.run(training.monitor.goodput)
+    model = training.model()
+    assert training.console("COST") == ["the fault after step 10 cost 35.0 s, 5 steps"]
+    assert "after step 10, round 0, node n0; cost: 35.0 s, 5 steps" in "\n".join(screen(summary(model)))
+    assert screen(status_screen(model))[-1] == Mentions("10", "n0", "35.0 s, 5 steps")
+    assert "cost: 35.0 s, 5 steps" in render_page(model, "1")
+
+
+def test_a_cost_without_a_repeated_step_stays_as_it_was_logged(training):
+    training.recover(step=10)
+    training.wait(30.0)
+    training.trained(1, range(11, 12))
+    log_costs(training)
+    training.trained(1, range(12, 200), 4.0)
+    (incident,) = training.model().incidents
+    assert training.console("COST") == [f"the fault after step 10 cost {incident_cost(incident)}"]
+
+
+def test_each_of_two_overlapping_faults_gets_its_cost_when_it_is_known(training):
+    training.recover(0, step=10)
+    training.trained(1, range(1, 4))
+    training.recover(1, step=3)
+    training.trained(2, range(1, 5))
+    log_costs(training)
+    training.trained(2, range(5, 11))
+    log_costs(training)
+    assert training.console("COST") == [Mentions("after step 3", "3 steps"), Mentions("after step 10", "10 steps")]
+
+
+def test_the_end_of_a_job_logs_the_cost_of_its_last_fault(training):
+    training.recover(step=10)
+    training.trained(1, range(11, 13))
+    training.complete(1, step=12)
+    (incident,) = training.model().incidents
+    trio.run(training.monitor.goodput)
+    assert training.console("COST") == [Mentions("after step 10", incident_cost(incident))]
+
+
+def test_a_job_without_a_running_rank_is_not_healthy(training):
+    assert training.health()[0] == "healthy"
+    training.job.state.move(JobPhase.PLANNING)  # as for `perdure reload`
+    record = status_record(training.model())
+    assert (record["health"], record["severity"], record["steps_per_s"]) == ("starting", 0, None)
+
+
+def test_a_job_whose_ranks_have_returned_is_finishing(training):
+    training.reported(*(training.state("n0", i, SlotPhase.RETURNED, round=0, step=10) for i in range(3)))
+    assert (training.health()[0], training.model().severity) == ("finishing", 0)
 
 
 def test_a_long_wait_after_the_error_of_a_victim_names_that_error(training):

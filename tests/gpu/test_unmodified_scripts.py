@@ -5,6 +5,7 @@ import subprocess
 import pytest
 
 from ..faults.harness import PERDURE, SCRIPT
+from ..mentions import unwrapped
 from ..suites import in_release
 
 pytestmark = pytest.mark.fault
@@ -65,7 +66,7 @@ def test_a_cuda_error_of_an_unmodified_script_is_named(launch_on_gpus, backend):
     assert f"killed by SIGABRT: {CUDA_ERROR}" in faults[2]["text"]
     assert f"killed by SIGABRT: {CUDA_ERROR}" in job.reason()
     shown = subprocess.run([PERDURE, "inspect", job.run_dir], capture_output=True, text=True, check=True, timeout=120)
-    assert shown.stdout.count("CUDA error") >= 3, shown.stdout
+    assert unwrapped(shown.stdout).count("CUDA error") >= 3, shown.stdout
 
 
 @pytest.mark.stub
@@ -119,4 +120,4 @@ train()
     assert job.wait_end() == 0
     assert f"killed by SIGABRT: {CUDA_ERROR}" in job.wait_log("fault", "SIGABRT")["text"]
     shown = subprocess.run([PERDURE, "inspect", job.run_dir], capture_output=True, text=True, check=True, timeout=120)
-    assert "killed by SIGABRT: CUDA error" in shown.stdout
+    assert "killed by SIGABRT: CUDA error" in unwrapped(shown.stdout)

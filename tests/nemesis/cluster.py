@@ -210,7 +210,8 @@ class Cluster:
         return msgspec.json.decode(printed, type=dict[int, str])
 
     def _run(self, command) -> str:
-        done = run_warm(command, popen=self.popen, env=self.env | {"PERDURE_NODE": "login"})
+        login = {"PERDURE_NODE": "login", "COLUMNS": "10000"}  # the oracles read unwrapped lines
+        done = run_warm(command, popen=self.popen, env=self.env | login)
         assert done.returncode == 0, done.stderr
         return done.stdout
 

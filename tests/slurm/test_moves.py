@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from ..gpu.machines import PYTHON
+from ..mentions import unwrapped
 from ..stubcuda.machine import NEW_RECOVERY_ACTION
 from .harness import SlurmJob, heal, node_daemon, slurm, until
 
@@ -82,7 +83,7 @@ def check_views(job):
     assert REASON not in report
     assert REASON in perdure(job, "status")
     assert "--exclude=n1\n" in perdure(job, "inspect"), "Slurm itself keeps jobs off the node that it drains"
-    for text in (perdure(job, "inspect"), report, (job.folder / "notifications").read_text()):
+    for text in (unwrapped(perdure(job, "inspect")), report, (job.folder / "notifications").read_text()):
         assert "GPU 1 needs a reset" in text
         assert "IB link flapping" in text
         assert "and 0 steps" in text

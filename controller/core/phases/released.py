@@ -45,12 +45,24 @@ def end_when_all_exited(job: JobState) -> bool:
         return job.end(ExitCode.WORLD_TOO_SMALL, text, retry=True)
     reason = "completed"
     if step := job.script.exit_step:
-        reason = f"stopped after step {step} (exit_interval={job.settings.exit_interval})"
+        reason = f"{last_step.describe_stop(job, step)} (exit_interval={job.settings.exit_interval})"
+    elif _has_megatron_exited_early(job):
+        stop = last_step.describe_stop(job, job.round.highest_step())
+        reason = f"{stop} (Megatron's own exit, as at exit_interval or exit_duration_in_mins)"
     else:
         job.completes_training = True
     if launches.has_run_no_step(job):
         reason += f", but no step ran: the training had already ended at step {job.script.phase.step}"
     return job.end(*last_step.checked_end(job, reason))
+
+
+def _has_megatron_exited_early(job: JobState) -> bool:
+    """Whether Megatron has trained in the last round, and has left its loop at a limit in the script's options."""
+    script = job.script
+    if not script.is_megatron or not script.phase.round == script.plan.round == job.round.index:
+        return False
+    has_trained = script.phase.is_after_loop and not script.phase.is_finished
+    return has_trained and 0 < job.round.highest_step() < script.plan.last_step
 
 
 def _was_cut_off(job: JobState, record: SlotRecord) -> bool:

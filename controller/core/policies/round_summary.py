@@ -76,7 +76,8 @@ def _log_recovered(job: JobState, old: RoundState, new: RoundState, reserves: in
     described, *others = blamed(old, blame)
     after = f"after {described}"
     restarted = _started(new, reserves, f"restarted for round {new.index}")
-    if total_ms := phases.get("total_ms"):
+    # With steps, the console gets the fault's whole cost instead of this part of it.
+    if (total_ms := phases.get("total_ms")) and (new.is_unmodified_script or job.budget.furthest_step < 0):
         restarted += f" in {total_ms / 1000:.2f} s"
     if _is_in_process(job, old, new):
         restarted += " (in-process restart)"

@@ -28,6 +28,13 @@ def checked_end(job: JobState, reason: str) -> tuple[int, str]:
     return ExitCode.COMPLETED, reason
 
 
+def describe_stop(job: JobState, step: int) -> str:
+    """Format `stopped after step 10 of 500`, without the training's last step if the trainer has not reported it."""
+    plan = job.script.plan
+    is_known = plan.round == job.round.index and plan.last_step >= step
+    return f"stopped after step {step}" + (f" of {plan.last_step}" if is_known else "")
+
+
 def may_be_unreported(job: JobState) -> bool:
     """Whether an agent may yet report shards: after it has reconnected, or in place of a lost agent."""
     if job.settings.save is None or not job.round.assignments:

@@ -9,6 +9,7 @@ from perdure.controller.model.build import build_model
 from perdure.controller.model.types import HealthState
 from perdure.controller.views.status import status_screen
 from perdure.controller.views.summary import summary
+from perdure.controller.views.terminal import render
 
 from ..exporter.metric_samples import samples
 from ..synthetic_history import START, Past, running
@@ -28,10 +29,8 @@ def failing(directory):
 def test_the_views_show_the_whole_reason_after_a_restart(tmp_path):
     past = failing(tmp_path)
     for view in (status_screen, summary):
-        console = Console(width=80)
-        with console.capture() as captured:
-            console.print(view(past.model()))
-        assert REASON.replace(" ", "") in "".join(captured.get().split())
+        lines = render(Console(width=80), view(past.model()))
+        assert REASON.replace(" ", "") in "".join("".join(lines).split())
     assert samples(past.model())["perdure_checkpoint_failing", "durable"] == 1
     past.saved(5, round=1)
     found = samples(past.model())

@@ -4,6 +4,7 @@ from collections.abc import Callable
 
 import pytest
 
+from ...mentions import unwrapped
 from ...warm import run_warm
 from ..harness import PERDURE, SCRIPT, SLOW_HANGS, Job
 
@@ -178,7 +179,7 @@ train()
     assert len(job.events("evaluated")) == 1
     lines = job.log("hang")
     assert [line["rank"] for line in lines] == [1, 0, 0]
-    story = run_warm([PERDURE, "inspect", job.run_dir, "--details"], torch=False).stdout
+    story = unwrapped(run_warm([PERDURE, "inspect", job.run_dir, "--details"], torch=False).stdout)
     for text in (*(line["text"] for line in lines), job.output("controller"), story):
         assert "(soft_timeout=6)" in text
         assert "declare the long work as a pause" in text

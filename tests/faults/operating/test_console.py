@@ -115,7 +115,7 @@ def console_of(job):
 @pytest.mark.fault
 @pytest.mark.xdist_group("integrations")
 @pytest.mark.parametrize("way", ["loop", "lightning", in_release("huggingface")])
-def test_three_faults_a_stop_and_a_resume_with_fewer_ranks(launch, tmp_path, way):
+def test_three_faults_a_stop_and_a_resume_with_fewer_ranks(launch, tmp_path, capsys, way):
     script = tmp_path / "train.py"
     script.write_text(FAULTS + {"loop": LOOP, "lightning": LIGHTNING, "huggingface": HUGGINGFACE}[way])
     command = attached(way, [sys.executable, str(script)], os.environ)
@@ -129,6 +129,11 @@ def test_three_faults_a_stop_and_a_resume_with_fewer_ranks(launch, tmp_path, way
     assert re.findall(r" FAULT +(\w+).*, after (\d+) steps", console) == [("ValueError", "3"), ("killed", "6")]
     assert (console.count(" RECOVERED "), console.count(" CONTINUED ")) == (3, 3)
     assert "(in-process restart)" not in console
+    assert not re.search(r" (RECOVERED|CONTINUED) .*\d s\b", console), "a fault has only one duration"
+    costs = re.findall(r" COST +the fault after step \d+ cost (.*)", console)
+    assert main(["inspect", str(job.run_dir)]) == 0
+    assert re.findall("; cost: (.*)", capsys.readouterr().out) == costs
+    assert len(costs) == 3
     assert (console.count("boom"), console.count("SIGKILL")) == (1, 1)
     assert re.search(rf" HANG .* blocked at {script}:\d+, in reach.* if the job was healthy, raise ", console)
     assert " STOPPED " in console
@@ -155,6 +160,7 @@ def test_a_healthy_job_that_stops_at_its_limit_and_a_refused_one(launch, tmp_pat
     depend_on_machine = ("SETTINGS", "THREADS", "STILL_WAITING")
     lines = [line for line in lines if not line.startswith(depend_on_machine)]
     assert [line.split()[0] for line in lines] == ["JOB", "RUNNING", "AT_RISK", "CHECKPOINT", "ENDED"]
+    assert lines[-1] == Mentions("stopped after step 12 of 16", "exit_interval=12")
     assert not re.search(r"\b(round|slot|agent|controller|spare|precaution|completed)", "\n".join(lines[1:]))
     for command in ("status", "inspect", "jobs"):
         assert main([command, str(job.run_dir)]) == 0

@@ -10,7 +10,7 @@ import pytest
 from perdure.cli.main import main
 
 from ...lost_work import unexpected_losses
-from ...mentions import Mentions
+from ...mentions import Mentions, unwrapped
 from ..processes import kill_all_with, processes_with
 
 TRAINER = """
@@ -101,5 +101,5 @@ def test_the_launch_after_a_killed_job_compares_its_loss_with_the_stated_risk(la
     (line,) = second.log("lost_work")
     assert (line["finished_step"], line["resume_step"], line["reason"]) == (14, 6, "missing_checkpoint")
     assert len(unexpected_losses(tmp_path, ())) == 1
-    assert output_of("inspect") == Mentions("8 finished steps", "stated risk", f"{stated_steps} steps")
+    assert unwrapped(output_of("inspect")) == Mentions("8 finished steps", "stated risk", f"{stated_steps} steps")
     assert json.loads(output_of("inspect", "--json").splitlines()[-1])["lost_work"]["lost_steps"] == 8

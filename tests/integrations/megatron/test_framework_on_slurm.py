@@ -96,7 +96,7 @@ def check_root_causes_in_log(job, causes):
 def check_root_causes_in_inspect(job, causes, programs):
     command = str(programs / "perdure"), "inspect", str(job.run_dir)
     failed = map(json.loads, slurm(*command, "--json").splitlines())
-    rows = re.findall(r"^\d\d:\d\d:\d\d +\d+ +rank (\d+): (.*)", slurm(*command), re.MULTILINE)
+    rows = re.findall(r"\d\d:\d\d(?::\d\d)? rank (\d+): (.*?); cost: ", " ".join(slurm(*command).split()))
     for round, (named, row), (rank, kind, text) in zip(failed, rows, causes, strict=True):
         assert (round["cause"]["rank"], round["cause"]["kind"], round["companions"]) == (rank, kind, [])
         assert int(named) == rank

@@ -9,7 +9,7 @@ from perdure.cli.main import main
 from perdure.integrations.megatron.rejected_tracker import record_skips, skipped_steps
 from perdure.protocol.skips import Skip
 
-from ...mentions import Mentions
+from ...mentions import Mentions, unwrapped
 from .jobs import DEADLINE_S, IN_PROCESS, SHORT, logged, options, reports, resume_results, resumed_from, weights
 from .lm_jobs import OVERLAPS
 from .lm_jobs import SCRIPT as MEGATRON_LM
@@ -34,7 +34,7 @@ def test_a_bad_batch_is_skipped_also_after_an_exception_and_in_the_next_job(pret
     assert logged(first, "skip") == [Mentions("step 5", "train.iterations_to_skip=[5]")]
     assert "differs" not in resume_results(first)
     main(["inspect", str(first.run_dir)])
-    assert capsys.readouterr().out.count("examine the batch of step 5") == 2
+    assert unwrapped(capsys.readouterr().out).count("examine the batch of step 5") == 2
     second = run(pretrain, given, save=first.home / "checkpoints", ckpt_step=4)
     assert resumed_from(second)[-1] == 4
     assert weights(second) == undisturbed(train=SHORT | {"iterations_to_skip": [5]})

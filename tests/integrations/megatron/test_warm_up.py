@@ -4,7 +4,7 @@ import pytest
 
 from perdure.cli.main import main
 
-from ...mentions import Mentions
+from ...mentions import Mentions, unwrapped
 from . import lm_jobs
 from .fp8_jobs import EXPERTS, TENSOR, fp8_options, states
 from .jobs import DEADLINE_S, IN_PROCESS, TWO_STAGES, logged, options, reports, resume_results, resumed_from
@@ -113,7 +113,7 @@ def test_a_failed_pass_is_switched_off_without_using_a_budget(pretrain, plain, m
     job = run(pretrain, given, **limits)
     assert logged(job, "switched_off") == [Mentions("the warm-up of the stages", cause, "--warm-up-stages")]
     main(["inspect", str(job.run_dir)])
-    assert "report this bug" not in job.output().lower() + capsys.readouterr().out
+    assert "report this bug" not in job.output().lower() + unwrapped(capsys.readouterr().out)
     assert resumed_from(job) == [0, 2, 2]
     assert extra_calls(job) == {}
     assert_bits_of_plain_bridge(job, plain, given)

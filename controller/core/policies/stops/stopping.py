@@ -30,7 +30,7 @@ from ...saves.after_fault import carried_writes, costs, write_policy
 from ...saves.tiers import shard_replication
 from ...saves.tracking import lead_time, missed_saves, outcomes, progress
 from ...state import wording
-from ...state.events import SlurmAnswered, StopAsked
+from ...state.events import CLOCK, SlurmAnswered, StopAsked
 from ...state.job_state import STOP_GRACE_S, JobState
 from ...state.phase import ENDING, IN_THE_FUNCTION, JobPhase, Timer
 from ...state.roster import ALIVE, SlotRecord
@@ -131,6 +131,9 @@ def _outcome(job: JobState) -> tuple[int, str]:
     request = job.stop.request
     assert request is not None, "a planned restart does not end the job"
     reason = stop_cause.reason(job)
+    is_duration_over = request.agent == CLOCK and request.code == ExitCode.COMPLETED
+    if is_duration_over and job.stop.step > 0 and job.round.has_any_left():
+        reason = f"{last_step.describe_stop(job, job.stop.step)}, because {reason}"
     if job.late_code in POLICY_CODES:
         return job.late_code, f"{reason}; a process exited with code {job.late_code} afterwards"
     return request.code, reason

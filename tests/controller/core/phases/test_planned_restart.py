@@ -5,10 +5,11 @@ from itertools import permutations
 import msgspec
 import pytest
 
-from perdure.controller.core.state.events import Opened, Tick
+from perdure.controller.core.state.events import CLOCK, Opened, ScriptConfigured, StopAsked, Tick
 from perdure.controller.core.state.phase import JobPhase
 from perdure.protocol.checkpoints import SaveEvent, Tier
 from perdure.protocol.control.operator_request import Action
+from perdure.protocol.control.script_requests import GROUP_SIZE, PlannedSteps, TrainingPhase
 from perdure.protocol.messages.controller_agent import Phase, SlotPhase
 
 from ..harness_with_saves import SavingHarness
@@ -252,6 +253,44 @@ def test_a_job_that_stops_at_exit_interval_logs_that(step: int, reason: str) -> 
         core.gone(slot, 0)
     assert core.ending == (0, reason)
     assert core.finished.completes_training == (step == 12)
+
+
+def end_of(core: SavingHarness) -> tuple[int, str]:
+    for slot in core.states:
+        core.gone(slot, 0)
+    return core.ending
+
+
+def test_the_end_at_exit_interval_names_the_last_step_of_the_training() -> None:
+    core = running(settings=msgspec.structs.replace(SAVING, exit_interval=5))
+    core.do(PlannedSteps(0, 500))
+    core.published(10)
+    core.returns(*core.seats, exit_step=10)
+    assert end_of(core) == (0, "stopped after step 10 of 500 (exit_interval=5)")
+
+
+def test_the_end_at_exit_duration_names_its_step_and_the_last_one() -> None:
+    core = running()
+    core.do(PlannedSteps(0, 500))
+    core.do(StopAsked(0, "the job has run for 2 min", CLOCK))
+    leave(core, 7)
+    assert end_of(core) == (0, "stopped after step 7 of 500, because the job has run for 2 min")
+
+
+@pytest.mark.parametrize(("step", "has_trained"), [(10, True), (500, True), (10, False)])
+def test_megatrons_own_exit_is_a_stop_if_it_has_trained_and_has_steps_left(step: int, has_trained: bool) -> None:
+    core = running()
+    core.do(ScriptConfigured({GROUP_SIZE: 1}))
+    core.do(PlannedSteps(0, 500))
+    core.do(TrainingPhase(0, may_be_training=not has_trained))
+    core.published(step)
+    for slot in core.seats:
+        core.report(slot, step=step)
+    core.returns(*core.seats)
+    is_stop = has_trained and step < 500
+    code, reason = end_of(core)
+    assert (code, reason.partition(" (")[0]) == (0, "stopped after step 10 of 500" if is_stop else "completed")
+    assert core.finished.completes_training is not is_stop
 
 
 def test_a_drained_node_gets_no_new_processes() -> None:
