@@ -503,7 +503,7 @@ def test_the_tutorial_runs_as_written(tmp_path: Path, run) -> None:
     for quoted, output in zip(blocks(page, "text"), (healthy, faulty), strict=True):
         for line in quoted.splitlines():
             assert without_measurements(line) in without_measurements(output), output
-    assert re.search(r"rank 1: killed by SIGKILL .* s, 0 steps", history)
+    assert re.search(r"rank 1: killed by SIGKILL\n +after step 34, .* s, 0 steps", history)
     assert "code 0 (COMPLETED)" in history
     assert re.search(r"^ *\d+ +durable .* yes +yes ", checkpoints, re.MULTILINE)
     (tmp_path / "load.py").write_text(loading)

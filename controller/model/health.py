@@ -26,7 +26,7 @@ FREQUENT_FAULTS, FREQUENT_WITHIN_S, SHORTEST_QUIET_S = 3, 1800.0, 60.0
 """This many incidents within this time degrade a job, until it has run as long as they took, and at least a minute."""
 
 _ON_REQUEST = frozenset({ExitCode.REQUEUE, ExitCode.HANGUP, ExitCode.INTERRUPTED, ExitCode.TERMINATED})
-_FINE = frozenset({HealthState.STARTING, HealthState.RUNNING, HealthState.HEALTHY})
+_FINE = frozenset({HealthState.STARTING, HealthState.RUNNING, HealthState.HEALTHY, HealthState.FINISHING})
 _SAVE_FAILED = "the latest checkpoint failed: "
 _SAVE_SKIPPED = "the latest checkpoint was skipped, because earlier ones are still being written: "
 
@@ -66,7 +66,7 @@ def _apart_from_saves(attempt: AttemptHistory, now: float, incidents: Sequence[I
             HealthState.UNRESPONSIVE, (Reason(f"the controller has been silent for {lasting(silent_s)}: {why}"),)
         )
     if attempt.ending:
-        state = HealthState.HEALTHY if attempt.ending_code == ExitCode.COMPLETED else HealthState.STOPPED
+        state = HealthState.FINISHING if attempt.ending_code == ExitCode.COMPLETED else HealthState.STOPPED
         return Health(state, (Reason(attempt.ending.partition("\n")[0]),))
     if live is None:
         return Health(
@@ -120,6 +120,7 @@ def _while_training(attempt: AttemptHistory, live: LiveStatus, incidents: Sequen
     notes = list[Reason]()
     state = HealthState.HEALTHY
     if live.phase == "released":
+        state = HealthState.FINISHING
         notes.append(Reason("the training code has returned; the script or its last checkpoint is still finishing"))
     elif (progress_at := live.progress_at) is None:
         state = HealthState.RUNNING

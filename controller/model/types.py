@@ -274,9 +274,12 @@ class HealthState(str, Enum):
     """The job's state in one word. The values are JSON values."""
 
     STARTING = "starting"
+    """The ranks start for the first time, or for a planned restart."""
     RUNNING = "running"
     """The ranks run, but report no progress, so a hang would not show."""
     HEALTHY = "healthy"
+    FINISHING = "finishing"
+    """The training code has returned, and the rest of the script or the last checkpoint is not done yet."""
     COMPLETED = "completed"
     DEGRADED = "degraded"
     """The job trains with stragglers, failed checkpoints, disconnected agents, frequent faults or fewer ranks."""
@@ -290,7 +293,8 @@ class HealthState(str, Enum):
 
 
 SEVERITY = {
-    **dict.fromkeys((HealthState.STARTING, HealthState.RUNNING, HealthState.HEALTHY, HealthState.COMPLETED), 0),
+    **dict.fromkeys((HealthState.STARTING, HealthState.RUNNING, HealthState.HEALTHY), 0),
+    **dict.fromkeys((HealthState.FINISHING, HealthState.COMPLETED), 0),
     **dict.fromkeys((HealthState.DEGRADED, HealthState.RECOVERING, HealthState.STOPPED), 1),
     **dict.fromkeys((HealthState.STALLED, HealthState.UNRESPONSIVE, HealthState.FAILED), 2),
 }

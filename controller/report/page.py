@@ -23,7 +23,6 @@ from ..model.training import Training
 from ..model.types import PART_LABELS, Incident, JobModel, Part
 from ..views import accounts, restarts, words
 from ..views.frames import without_own_frames
-from ..views.terminal import incident_cost
 from . import charts
 
 FILES = Path(__file__).parent
@@ -135,7 +134,7 @@ def _render(
         nodes=_groups(model.incidents, lambda each: each.node),
         max_groups=MAX_GROUPS,
         stacks=stacks,
-        incident_cost=incident_cost,
+        incident_cost=words.incident_cost,
         counted=counted,
         shortened=shortened,
         words=words,

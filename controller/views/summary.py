@@ -89,7 +89,7 @@ def _styled_state(model: JobModel) -> tuple[str, str]:
     state = model.health.state
     if model.end is not None:
         return f"ended with code {model.end.code} ({exit_code_name(model.end)})", state_style(state)
-    if state is HealthState.HEALTHY and model.may_have_died:
+    if state in (HealthState.HEALTHY, HealthState.FINISHING) and model.may_have_died:
         return f"last seen running {duration(model.now - model.until)} ago,", "bold yellow"
     return state.value, state_style(state)
 

@@ -12,12 +12,10 @@ from rich.console import Console, RenderableType
 from rich.table import Table
 from rich.text import Text
 
-from ...protocol.faults import FaultKind
-from ...protocol.host.text import counted, shortened
+from ...protocol.host.text import shortened
 from ..log.lines import one_line
-from ..model.incidents import ATTEMPT_LOST
 from ..model.types import SEVERITY, HealthState, Incident, JobModel
-from .words import date_and_time, duration
+from .words import date_and_time
 
 PIPE_WIDTH = 1000
 """Lines in a pipe are not wrapped, so that `grep` finds them."""
@@ -105,25 +103,3 @@ def incident_cause(incident: Incident) -> str:
     rank = "" if incident.rank is None else f"rank {incident.rank}: "
     summary = _BEFORE_THE_REASON.sub("", incident.summary)
     return rank + shortened(summary, CAUSE_WIDTH)
-
-
-def incident_cost(incident: Incident) -> str:
-    """Return a phrase such as `14.2 s, 5 steps`.
-
-    The time is unknown until training is back at its step. A lower bound would mislead, because the restart may take
-    a fraction of a second and the lost steps hours.
-    """
-    if incident.cost_s is None:
-        cost = "not timed"
-    elif incident.is_rolled_back:
-        cost = "unknown after a rollback"
-    elif incident.is_open:
-        cost = "not caught up"
-    else:
-        cost = duration(incident.cost_s)
-    if incident.lost_steps is None:
-        return cost
-    steps = counted(incident.lost_steps, "step")
-    if incident.rank is None and incident.kind in (ATTEMPT_LOST, FaultKind.AGENT_LOST.value):
-        steps = f"at least {steps}"  # no process was left to report the steps since the last record
-    return f"{cost}, {steps}"

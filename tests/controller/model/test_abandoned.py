@@ -17,7 +17,7 @@ from perdure.controller.history.records import (
 )
 from perdure.controller.model.build import build_model
 from perdure.controller.model.types import Part
-from perdure.controller.views.terminal import incident_cost
+from perdure.controller.views.words import incident_cost
 
 from ..synthetic_history import START, running
 

@@ -7,7 +7,8 @@ from perdure.controller.exporter.metrics import job_metrics
 from perdure.controller.exporter.notifications import NotificationFinder
 from perdure.controller.report.page import render_page
 from perdure.controller.views.status import status_record
-from perdure.controller.views.terminal import incident_cause, incident_cost
+from perdure.controller.views.terminal import incident_cause
+from perdure.controller.views.words import incident_cost
 
 from ..synthetic_history import START, running
 
