@@ -31,9 +31,8 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--json", action="store_true", help="Print one line of JSON; with --watch, one per refresh.")
     parser.epilog = (
         "The exit code is 0 if the job is starting, running, healthy or finishing, or has ended with code 0; "
-        "1 if it is degraded, "
-        "recovering or stopped with another code; 2 if it is stalled, unresponsive or failed; and 3 if no job's "
-        "history can be read."
+        "1 if it is degraded, recovering or stopped with another code; 2 if it is stalled, unresponsive or failed; "
+        "and 3 if no job's history can be read."
     )
 
 

@@ -231,7 +231,7 @@ def events() -> Iterator[str]:
         yield from (
             f"## {title}",
             "",
-            "| Console | Event | Meaning | What to do | JSON keys |",
+            "| Console and log | JSON event | Meaning | What to do | JSON keys |",
             "|---|---|---|---|---|",
         )
         for node in ast.parse(inspect.getsource(module)).body:

@@ -27,7 +27,7 @@ MAX_EVENTS, MAX_TEXT = 10, 300
 MAX_ACTION = 5000
 """An action may end with a command, which must keep its whole path."""
 
-_FINE = (HealthState.HEALTHY, HealthState.RUNNING)
+_FINE = (HealthState.HEALTHY, HealthState.RUNNING, HealthState.FINISHING)
 _PROBLEMS = (HealthState.DEGRADED, HealthState.STALLED, HealthState.UNRESPONSIVE)
 
 
