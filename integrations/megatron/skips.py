@@ -6,15 +6,18 @@ from typing import Any
 
 from ...protocol.patching.patches import Patches
 from ...worker_runtime import Round
-from ...worker_runtime.training.job_requests import report_skip_options
-from ...worker_runtime.training.runtime_notes import OWN_STEPS_LIMIT, SkipOptions, is_inherited, skips_of
+from ...worker_runtime.training.job_requests import refuse_script, report_skip_options
+from ...worker_runtime.training.runtime_notes import OWN_STEPS_LIMIT, SkipOptions, SkipRange, is_inherited, skips_of
 from .checkpoints.framework import Framework
+from .checkpoints.recorded_ranges import recorded_ranges
 from .checkpoints.round_setup import RoundCheckpoints
+from .progress import LoopProgress
 from .protocols import Config
 from .rejected_tracker import record_skips
 from .settings import warn_once
 
 BRIDGES_LOOP = "megatron.bridge.training.train"
+LM_LOOP = "megatron.training.training"
 BRIDGES_SKIP = ("_dummy_train_step", "is_pp_first_stage")
 """The names in that module which `_advance_all_stages` patches."""
 OPTIONAL_INTERNALS = (*BRIDGES_SKIP, "_resolve_reads_batch_on_skip")
@@ -23,7 +26,7 @@ OLDEST_CORE = (0, 19)
 
 
 def skip_steps(
-    round: Round,
+    progress: LoopProgress,
     patches: Patches,
     framework: Framework,
     checkpoints: RoundCheckpoints | None,
@@ -37,9 +40,23 @@ def skip_steps(
 
     step_function: the script's `forward_step` for Bridge.
     """
+    round = progress.round
     config = framework.config
     train = config.train
-    if obstacle := _find_obstacle(config, is_bridge=is_bridge):
+    experiment = None
+    is_new_start = False
+    if checkpoints is not None:
+        experiment = checkpoints.load.experiment
+        is_new_start = checkpoints.load.is_new_start
+    all_skips, all_ranges = skips_of(round)
+    skips = [skip for skip in all_skips if is_inherited(skip, experiment, is_new_start=is_new_start)]
+    if round.settings.save is None and config.checkpoint.save and round.rank == 0:
+        all_ranges = recorded_ranges(str(config.checkpoint.save))  # the controller knows none of them
+    ahead = [each for each in all_ranges if each.last > framework.step]
+    ranges = [each for each in ahead if is_inherited(each, experiment, is_new_start=is_new_start)]
+    obstacle = _find_obstacle(config, is_bridge=is_bridge)
+    _refuse_unless_skippable(ranges, round, config, obstacle)
+    if obstacle:
         if round.settings.skip_bad_batches:
             warn_once(round, f"skip_bad_batches has no effect, because {obstacle}")
         return
@@ -48,22 +65,19 @@ def skip_steps(
     tracker = None
     if not is_bridge:  # Bridge has that field, and ignores it
         tracker = config.rerun_state_machine.result_rejected_tracker_filename
-    experiment = None
-    is_new_start = False
-    if checkpoints is not None:
-        experiment = checkpoints.load.experiment
-        is_new_start = checkpoints.load.is_new_start
-    skips = [skip for skip in skips_of(round) if is_inherited(skip, experiment, is_new_start=is_new_start)]
     own = set[int](train.iterations_to_skip)
     if tracker is not None:
         own -= {skip.step for skip in skips}
     skipped = {skip.step for skip in skips if not skip.is_withdrawn}
-    if skips:
+    skipped.update(*(each.steps for each in ranges))
+    if skips or ranges:
         patches.callback(setattr, train, "iterations_to_skip", train.iterations_to_skip)
         train.iterations_to_skip = sorted(own | skipped)
     is_mishandled = _mishandles_layout(config, is_bridge=is_bridge)
     if is_mishandled and train.iterations_to_skip:
         _advance_all_stages(patches, is_bridge=is_bridge)
+    if train.iterations_to_skip:
+        _report_skipped_steps(patches, progress, is_bridge=is_bridge)
     if round.rank != 0:
         return
     listed = tuple(sorted(own)[-OWN_STEPS_LIMIT:])
@@ -83,6 +97,26 @@ def skip_steps(
             record_skips(tracker, skips)
         except OSError as error:
             warn_once(round, f"the skipped steps are missing in {tracker}: {error.strerror}")
+
+
+def _refuse_unless_skippable(ranges: list[SkipRange], round: Round, config: Config, obstacle: str | None) -> None:
+    """End a job that would train on steps which an operator has left out."""
+    if not ranges:
+        return
+    refused = f"perdure rollback --skip {ranges[0]} cannot be obeyed"
+    if round.settings.save is None:
+        fix = f"start it with --save {config.checkpoint.save}"
+        raise refuse_script(f"{refused}, because this job keeps no record of the training: {fix}")
+    if obstacle:
+        fix = f"continue with the former configuration until step {ranges[-1].last + 1}"
+        raise refuse_script(f"{refused}, because {obstacle}: {fix}")
+
+
+def _report_skipped_steps(patches: Patches, progress: LoopProgress, *, is_bridge: bool) -> None:
+    loop = import_module(BRIDGES_LOOP if is_bridge else LM_LOOP)
+    name = "_dummy_train_step" if is_bridge else "dummy_train_step"
+    if hasattr(loop, name):
+        patches.before(loop, name, progress.on_skipped_step)
 
 
 def _mishandles_layout(config: Config, *, is_bridge: bool) -> bool:
@@ -110,7 +144,7 @@ def _advance_all_stages(patches: Patches, *, is_bridge: bool) -> None:
     if is_bridge:
         patches.wrap(import_module(BRIDGES_LOOP), "_dummy_train_step", _skip_as_first_stage)
     else:
-        patches.replace(import_module("megatron.training.training"), "dummy_train_step", _advance_loaders)
+        patches.replace(import_module(LM_LOOP), "dummy_train_step", _advance_loaders)
 
 
 def _skip_as_first_stage(original: Callable[..., None], /, *args: Any, **kwargs: Any) -> None:

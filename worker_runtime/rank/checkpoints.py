@@ -24,7 +24,7 @@ from ...protocol.reports.rescue import RescueOffer
 from ...protocol.reports.restore import RestoreReport
 from ...protocol.reports.standby import StandbyCost, StandbyOutlook
 from ...protocol.settings import Settings
-from ...protocol.skips import Skip
+from ...protocol.skips import Skip, SkipRange
 from ..collectives.hooks import ATTEMPT_S
 from .commands import restart_checks
 from .commands.step_orders import StepOrders
@@ -221,6 +221,10 @@ class Checkpoints:
     @property
     def skips(self) -> tuple[Skip, ...]:
         return () if self._enter is None else self._enter.skips
+
+    @property
+    def skip_ranges(self) -> tuple[SkipRange, ...]:
+        return () if self._enter is None else self._enter.skip_ranges
 
     def is_given(self, setting: str) -> bool:
         return self._enter is not None and setting in self._enter.given

@@ -198,6 +198,7 @@ def _with_running_orders(directive: Directive, job: JobState, round: RoundState)
         limits=round.limits,
         doubted=round.validation.doubted_steps,
         skips=round.validation.skips,
+        skip_ranges=round.validation.skip_ranges,
         chaos=round.chaos,
         standby_history=standby_history.for_ranks(job),
         waiting=round.activities.waiting,

@@ -207,7 +207,8 @@ def _run_resiliently(
             checkpoints = call_checkpoints.begin_round(round, bridge)
             bridge.guard_loads(checkpoints, patches)
             follow_configured_rates(patches, round, config)
-            skip = functools.partial(_skip_steps, round, patches, bridge, checkpoints, given.get("forward_step_func"))
+            step_function = given.get("forward_step_func")
+            skip = functools.partial(_skip_steps, progress, patches, bridge, checkpoints, step_function)
             callbacks.register("on_train_start", skip)
             if checkpoints is not None:
                 bridge.connect(checkpoints, patches)
@@ -237,14 +238,14 @@ def _run_resiliently(
 
 
 def _skip_steps(
-    round: Round,
+    progress: LoopProgress,
     patches: Patches,
     bridge: Bridge,
     checkpoints: RoundCheckpoints | None,
     step_function: object,
     context: object,
 ) -> None:
-    skip_steps(round, patches, bridge, checkpoints, is_bridge=True, step_function=step_function)
+    skip_steps(progress, patches, bridge, checkpoints, is_bridge=True, step_function=step_function)
 
 
 def _loaded(bridge: Bridge) -> Loaded:

@@ -269,7 +269,7 @@ class _Pretraining:
         else:
             checkpoints = self._call_checkpoints.begin_round(round, megatron)
         verify_reads(patches, None if checkpoints is None else checkpoints.load)
-        skip = functools.partial(skip_steps, round, patches, megatron, checkpoints, is_bridge=False)
+        skip = functools.partial(skip_steps, progress, patches, megatron, checkpoints, is_bridge=False)
         patches.before(_module("training"), "train", skip)
         if checkpoints is not None:
             megatron.connect(checkpoints, patches)

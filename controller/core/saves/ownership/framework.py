@@ -15,6 +15,7 @@ from .....protocol.log_events.checkpoints import CheckpointEvent, FrameworkCheck
 from ...state.job_state import JobState
 from ...state.operator import RequestPhase
 from ...state.training import CommittedStep
+from ..resume.rollback import take_effect
 from ..tiers import disk_space, untracked
 from ..tracking import lead_time, notices, outcomes, progress
 from . import framework_failures, launches
@@ -64,6 +65,8 @@ def on_checkpoint(job: JobState, event: FrameworkCheckpoint) -> None:
         if not event.is_unfinished:  # the ranks report no checkpoint before their directory has the rollback
             rollback.is_recorded = True
             rollback.replaces = None
+            if job.training.record is not None:  # later jobs follow the rollback, so they need its skipped ranges
+                job.training.revise(take_effect(job.training.record))
             job.touch_all()
     if event.is_unfinished:
         framework_failures.note_ended(job, event.step)
