@@ -7,9 +7,11 @@ from perdure.controller.core.phases.operator_rollback import SLOWEST_SKIP_S
 from perdure.controller.core.state import failed_step
 from perdure.controller.core.state.phase import JobPhase
 from perdure.protocol.control.operator_request import Action
+from perdure.protocol.control.script_requests import FrameworkCheckpoint
 from perdure.protocol.skips import Experiment, SkipOptions, SkipRange
 
 from ....mentions import Mentions
+from . import test_operator_rollback_with_megatron as megatrons_writer
 from .rollbacks import come_back, next_attempt, reenter, roll_back, save_present, trained
 
 BRIDGE = SkipOptions(0, 100_000, own=(2,), is_bridge=True, has_tracker=False, experiment=Experiment("recipe", "job"))
@@ -145,6 +147,31 @@ def test_only_another_experiment_that_starts_over_discards_the_range(is_new_star
     later.do(replace(BRIDGE, experiment=Experiment("other recipe", "later job"), is_new_start=is_new_start))
     assert skipped(next_attempt(later)) == expected
     assert bool(later.logged("skip")) == bool(expected)
+
+
+def test_with_megatrons_writer_the_range_is_stored_once_the_directory_has_the_rollback():
+    """The command has given up by then, because the first step is late."""
+    core = megatrons_writer.trained()
+    core.do(BRIDGE)
+    request(core, 10, (12, 15))
+    core.reply(35, 35)
+    core.reply(35, 35)
+    core.do(FrameworkCheckpoint(36, core.index, seconds=1.0, is_kept=True))
+    reenter(core)
+    while core.outcome() is None:
+        core.wait()
+    assert (skipped(core), skipped(next_attempt(core))) == ([(12, 15)], [])
+    megatrons_writer.record(core)
+    assert skipped(next_attempt(core)) == [(12, 15)]
+
+
+@pytest.mark.parametrize(("options", "reason"), [(BRIDGE, "keeps no record"), (None, "cannot skip a step")])
+def test_a_megatron_job_that_cannot_remember_or_skip_the_range_refuses_it(options, reason):
+    core = megatrons_writer.trained(save=None)
+    if options is not None:
+        core.do(options)
+    request(core, 10, (12, 15))
+    assert core.outcome() == Mentions("ERROR", reason, "nothing has changed")
 
 
 def test_the_next_resilient_function_skips_nothing():
