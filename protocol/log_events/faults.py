@@ -260,7 +260,7 @@ class FirstVoteEvent(LogEvent, tag="first_vote", frozen=True, kw_only=True):
 
 
 class SkipEvent(LogEvent, tag="skip", frozen=True, kw_only=True):
-    """A Megatron training skips a step whose batch is bad, or no longer does.
+    """A Megatron training skips a step whose batch is bad, or no longer does, or skips steps on request.
 
     Action: Examine that batch. To continue without perdure, add the option that the message gives.
     """
@@ -269,6 +269,8 @@ class SkipEvent(LogEvent, tag="skip", frozen=True, kw_only=True):
     """The steps, counted from 1."""
     withdrawn: bool = False
     """True if the step is no longer skipped."""
+    ranges: list[list[int]] = []
+    """The first and the last step of each range of `perdure rollback --skip`."""
 
 
 class SuspectEvent(LogEvent, tag="suspect", frozen=True):

@@ -46,7 +46,8 @@ def on_options(job: JobState, options: SkipOptions) -> None:
 
 
 def _log_remark(job: JobState, steps: list[int]) -> None:
-    job.log(SkipEvent(job.training.remarks[Topic.SKIPPED_STEPS], level="warning", steps=steps))
+    ranges = [[each.first, each.last] for each in _ranges(job)]
+    job.log(SkipEvent(job.training.remarks[Topic.SKIPPED_STEPS], level="warning", steps=steps, ranges=ranges))
 
 
 def _discard_other_experiments(job: JobState, options: SkipOptions) -> None:
