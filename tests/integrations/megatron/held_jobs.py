@@ -17,7 +17,7 @@ def release(job, step):
     (job.home / f"release:{step}").touch()
 
 
-def save(job, step, *words, action="checkpoint"):
+def save(job, step, *words, action="checkpoint", code=0):
     """Return the output of a command that saves, for ranks that are held before `step`."""
 
     def is_ordered():
@@ -27,7 +27,7 @@ def save(job, step, *words, action="checkpoint"):
     command = begin(job, action, *words)
     job.wait_for(is_ordered, "the order")
     release(job, step)
-    return outcome(command)
+    return outcome(command, code)
 
 
 def saved(job, event):

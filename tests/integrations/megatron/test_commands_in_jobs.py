@@ -101,6 +101,29 @@ def test_an_fp8_job_goes_back_with_bridges_writer_and_keeps_its_bits(pretrain, p
 
 
 @pytest.mark.release
+def test_bridges_writer_undoes_a_rollback_that_fails_and_stays_on_the_new_branch(pretrain, undisturbed, tmp_path):
+    home = tmp_path / "home"
+    failure, kill = home / "raise:1:5", home / "kill:1:8"
+    home.mkdir()
+    for fault in (failure, kill):  # a fault occurs only while its file is missing
+        fault.touch()
+    checkpoint = BRIDGES | {"async_save": True, "save_interval": 4}
+    given = options("dp", [*holds(6, 9), "barrier:5", failure.name, kill.name], train=SHORT, checkpoint=checkpoint)
+    job = pretrain(given, standby_interval=1)
+    wait_before(job, 6)
+    job.wait_for(lambda: saved(job, "checkpoint") == [4], "the first commit")
+    failure.unlink()
+    assert "the rollback is undone" in save(job, 6, 4, action="rollback", code=1)
+    wait_before(job, 9)
+    kill.unlink()
+    assert "resumes from step 4; step 9 is saved" in save(job, 9, 4, action="rollback")
+    assert job.wait_end(DEADLINE_S) == 0, job.output()
+    *before_kill, after_kill = resumed_from(job)
+    assert (before_kill, weights(job)) == ([0, 4, 6, 4], undisturbed(train=SHORT))
+    assert 4 <= after_kill <= 7
+
+
+@pytest.mark.release
 def test_megatron_lm_goes_back_with_its_own_writer_and_without_standbys(pretrain, plain, tmp_path):
     root, script = tmp_path / "home" / "checkpoints", "tiny_megatron_lm.py"
     arguments = "--save checkpoints --save-interval 4 --no-ckpt-fully-parallel-save --save-retain-interval 12"

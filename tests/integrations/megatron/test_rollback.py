@@ -153,6 +153,14 @@ def test_abandoned_checkpoints_stay_until_the_new_branch_has_most_recent_k(tmp_p
     assert (megatron.stored, list((tmp_path / SUPERSEDED).iterdir())) == ([6, 8, 10, 12, 14, 18], [])
 
 
+def test_an_abandoned_milestone_outlasts_its_replacement(tmp_path):
+    train(tmp_path, 12)
+    with gone_back(tmp_path, 4, save_retain_interval=8) as megatron:
+        megatron.saves.hooks.keep_most_recent(str(tmp_path), 2)
+        megatron.train_to(20)
+    assert [path.name for path in (tmp_path / SUPERSEDED).iterdir()] == ["abandoned_0000008_1"]
+
+
 @pytest.mark.parametrize("options", [{"most_recent_k": 2}, {"save_retain_interval": 100}])
 def test_retention_spares_the_base_and_a_kept_checkpoint(tmp_path, options):
     with Megatron(tmp_path, **options).connected() as megatron:

@@ -9,6 +9,7 @@ No search falls back to an abandoned checkpoint. One whose step is saved again i
 """
 
 import os
+import re
 from collections.abc import Collection
 from contextlib import suppress
 from itertools import count, filterfalse
@@ -16,6 +17,7 @@ from pathlib import Path
 
 from .....checkpoint_io.format.marks import ABANDONED
 from .....checkpoint_io.format.names import DCP_METADATA, committed_name
+from .....protocol.checkpoints import is_milestone
 from .....protocol.host.files import sync_directory, write_atomic
 from .....protocol.host.limited_reads import read_limited
 from .....worker_runtime import Round
@@ -43,6 +45,7 @@ from ..resume.load_decision import LoadDecision, is_own, judge
 
 PREFIX = "abandoned_"
 """Begins the name of a replaced checkpoint in `SUPERSEDED`. Bridge 0.6 would count any `iter_N` there."""
+_REPLACED = re.compile(PREFIX + r"(?P<step>\d+)_\d+")
 NEAREST = 5
 """How many other steps the refusal of a missing one names."""
 
@@ -140,9 +143,16 @@ def set_aside_abandoned(checkpoint: Path) -> Path:
     return checkpoint.rename(next(filterfalse(os.path.lexists, targets)))
 
 
-def replaced_in(root: Path, newest: int, keep: int) -> list[Path]:
-    """Return what `set_aside_abandoned` has moved, once `root` has `keep` checkpoints up to the step `newest`."""
-    replaced = list((root / SUPERSEDED).glob(f"{PREFIX}*"))
+def replaced_in(root: Path, newest: int, keep: int, retain_interval: int | None) -> list[Path]:
+    """Return what `set_aside_abandoned` has moved, once `root` has `keep` checkpoints up to the step `newest`.
+
+    The multiples of `retain_interval` are not returned.
+    """
+    replaced: list[Path] = []
+    for path in (root / SUPERSEDED).glob(f"{PREFIX}*"):
+        name = _REPLACED.fullmatch(path.name)
+        if name is not None and not is_milestone(int(name["step"]), retain_interval):
+            replaced.append(path)
     if replaced and 0 < keep <= len(counted_steps(root, newest)):
         return replaced
     return []

@@ -168,7 +168,7 @@ class SaveFiles:
         if checkpoint.exists() and tracked_step(root) == save.step:
             self._untrack(root, save.step)
         was_perdures = is_perdures(checkpoint)
-        is_left_behind = is_complete(checkpoint) and (is_abandoned(checkpoint) or self.unrecorded_base is not None)
+        is_left_behind = is_abandoned(checkpoint) or (self.unrecorded_base is not None and is_complete(checkpoint))
         if is_left_behind and not is_kept(checkpoint):
             moved = set_aside_abandoned(checkpoint)
             self._round.log(f"moved the abandoned checkpoint of step {save.step} to {moved}")
@@ -247,7 +247,7 @@ class SaveFiles:
             if retention.deleted_step is not None and keep <= 0:
                 old.append(root / committed_name(retention.deleted_step))
             old = without_last_good(without_steps(old, bases), spared)
-            old += replaced_in(root, save.step, keep)
+            old += replaced_in(root, save.step, keep, save.retain_interval)
         except OSError as error:  # the new checkpoint is committed all the same
             self._round.log(f"cannot delete the old checkpoints in {root}: {error.strerror}", "warning")
             return
