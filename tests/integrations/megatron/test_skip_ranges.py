@@ -1,0 +1,49 @@
+"""`perdure rollback --skip` on real jobs of Megatron."""
+
+import pytest
+
+from ...faults.operator_commands import ask
+from ...mentions import Mentions
+from ...suites import in_release
+from .held_jobs import holds, save, wait_before
+from .jobs import DEADLINE_S, logged, options, resume_results, resumed_from, weights
+from .lm_jobs import SCRIPT as MEGATRON_LM
+from .test_skips import SPARE, WRITERS
+from .writer_jobs import lines, run
+
+pytestmark = [pytest.mark.fault, pytest.mark.xdist_group("bridge")]
+
+QUIET = {"validation": {"eval_iters": 0}}
+
+
+@pytest.mark.parametrize("writer", ["perdure", in_release("megatron")])
+def test_bridge_skips_the_ranges_in_this_job_and_in_the_next(pretrain, undisturbed, writer):
+    """The first range follows the checkpoint at once, so its recorded steps are not repeated."""
+    train = {"train_iters": 60}
+    checkpoint = WRITERS[writer] | {"save_interval": 2}
+    given = options("dp", [*holds(5), "preempt:0:7"], train=train, checkpoint=checkpoint, **QUIET)
+    first = pretrain(given)
+    wait_before(first, 5)
+    assert "before the last step, 60" in ask(first, "rollback", 2, "--skip", "3-60", code=1)
+    assert "skips steps 3-4, 9-58" in save(first, 5, 2, "--skip", "3-4", "--skip", "9-58", action="rollback")
+    assert first.wait_end(DEADLINE_S) == 143, first.output()[-6000:]
+    assert "differs" not in resume_results(first)
+    second = run(pretrain, given)
+    assert resumed_from(second) == [0, 2, 7]
+    assert weights(second) == undisturbed(train=train | {"iterations_to_skip": [3, 4, *range(9, 59)]}, **QUIET)
+    assert lines(second, "ended with code 0") == [Mentions("train.iterations_to_skip=[3,4,$(seq -s, 9 58)]")]
+
+
+@pytest.mark.release
+def test_megatron_lm_skips_a_range_and_a_bad_batch_right_after_it(pretrain, plain):
+    """The range has more steps than the limit of `skip_bad_batches`."""
+    arguments = "--train-iters 40 --eval-iters 0"
+    given = {"arguments": f"{arguments} --save checkpoints --save-interval 2", "faults": [*holds(4), "nan:1:38:always"]}
+    job = pretrain(given, script=MEGATRON_LM, skip_bad_batches=1, **SPARE)
+    wait_before(job, 4)
+    assert "skips steps 4-37" in save(job, 4, 2, "--skip", "4-37", action="rollback")
+    assert job.wait_end(DEADLINE_S) == 0, job.output()[-6000:]
+    assert logged(job, "skip") == [Mentions("steps 4-37"), Mentions("step 38", "--iterations-to-skip $(seq 4 38)")]
+    skipped = " ".join(map(str, range(4, 39)))
+    alone = plain({"arguments": f"{arguments} --iterations-to-skip {skipped}"}, script=MEGATRON_LM)
+    assert weights(job) == weights(alone)
