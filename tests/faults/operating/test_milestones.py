@@ -9,7 +9,7 @@ import pytest
 from ...tree import ROOT
 from ..cluster import kill_controller, replace_controller
 from ..harness import PERDURE
-from ..operator_commands import HEAD, STEPS, perdure, steps_in
+from ..operator_commands import HEAD, STEPS, ask, perdure, steps_in
 
 pytestmark = pytest.mark.fault
 
@@ -30,6 +30,21 @@ def test_each_multiple_is_saved_with_an_automatic_interval_and_prune_spares_it(l
     assert job.wait_end() == 0, job.output()
     assert steps_in(save) == [7, 14, 21, 24]
     assert perdure(job, "checkpoints", "prune", "--keep", "1", "--yes", save) == (0, "there is nothing to delete\n")
+
+
+@pytest.mark.release
+def test_milestones_outlast_a_kill_and_a_rollback(launch, tmp_path):
+    save = tmp_path / "save"
+    job = launch(HEAD + STEPS, nproc=2, save=save, save_interval=4, save_retain_interval=10)
+    job.wait_log("checkpoint", "step 20 ")
+    job.kill(job.wait_event("step", rank=1))
+    job.wait_log("checkpoint", "step 40 ")
+    ask(job, "rollback", 10)
+    job.wait_log("checkpoint", "step 30 (round 2)")
+    assert job.finish() == 0, job.output()
+    (last,) = {each.more["step"] for each in job.events("result")}
+    assert [step for step in steps_in(save) if step <= last] == [*range(10, last, 10), last]
+    assert len(list(save.glob("iter_0000020.kept-*"))) == 1
 
 
 def test_the_recipe_evaluates_each_checkpoint_once_through_a_failover(launch, tmp_path):

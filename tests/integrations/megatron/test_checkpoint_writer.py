@@ -171,13 +171,8 @@ def called_steps(job, folder):
 @release
 def test_an_uncovered_configuration_is_left_to_bridge_with_one_line(pretrain, tmp_path):
     checkpoint = {**WRITER, "dist_ckpt_optim_fully_reshardable": True, "async_save": True, "most_recent_k": 2}
-    job = run(
-        pretrain,
-        options(checkpoint=checkpoint) | {"reports_saves": True},
-        nproc=1,
-        save_retain_interval=12,
-        **calls(tmp_path),
-    )
+    settings = {"save": tmp_path / "home/checkpoints", "save_retain_interval": 12, **calls(tmp_path)}
+    job = run(pretrain, options(checkpoint=checkpoint) | {"reports_saves": True}, nproc=1, **settings)
     [line] = risk_warnings(job, "Bridge writes the checkpoints itself")
     assert "checkpoint.dist_ckpt_optim_fully_reshardable = True" in line
     assert (steps(job), steps(job, having="manifest.json")) == ([12, 16, 20], [])
