@@ -34,7 +34,6 @@ from ..policies.results import skips
 from ..saves import retention
 from ..saves.after_fault import carried_writes
 from ..saves.resume import rollback
-from ..saves.tiers import untracked
 from ..saves.trust import quarantine
 from ..state import failed_step, wording
 from ..state.blame import RootCause
@@ -79,7 +78,7 @@ def _leave_queue(job: JobState, pending: PendingRequest) -> bool:
         fix = f"run {job.recommended('checkpoint')} first, or change save back"
         return job.conclude(pending, f"{job.settings.save} has no checkpoint yet, and cannot record a rollback: {fix}")
     record = None
-    if not untracked.is_default(job):
+    if not job.has_megatrons_writer:
         usable = rollback.usable_checkpoints(job)
         same_step = [record for record in usable if record.step == step]
         if not same_step:
@@ -169,9 +168,9 @@ def _refusal(job: JobState, step: int) -> str:
     fix = "stop the job, and start it with the script's own option for the checkpoint"
     if job.round.is_unmodified_script or script.own_saves_round >= 0:
         return f"the trainer resumes from checkpoints that it writes by itself: {fix}"
-    if script.framework_step > step and not untracked.is_default(job):
+    if script.framework_step > step and not job.has_megatrons_writer:
         return f"the framework would load its own checkpoint of step {script.framework_step}, not step {step}: {fix}"
-    if job.training.record is None and not untracked.is_default(job):
+    if job.training.record is None and not job.has_megatrons_writer:
         return "the job has no checkpoint directory, so there is nothing to roll back to"
     if job.completed:
         return "only the script's first resilient function can be rolled back, and that has completed"

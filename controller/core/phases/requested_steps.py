@@ -20,7 +20,6 @@ from ..policies.moves.plans import why_over
 from ..policies.nodes import move_conditions
 from ..policies.requests import directory_move, operator_settings
 from ..saves import retention
-from ..saves.tiers import untracked
 from ..saves.tracking import outcomes, progress
 from ..state import wording
 from ..state.job_state import JobState
@@ -311,7 +310,7 @@ def _conclude_stored(job: JobState, pending: PendingRequest, save: SaveId) -> bo
     request = pending.request
     if SAVE in request.values and job.saves.moves.home:
         return False
-    if pending.keeps and untracked.is_default(job):
+    if pending.keeps and job.has_megatrons_writer:
         if pending.kept is None:
             why = (
                 f"the framework has saved step {save.step} instead of the requested one, and has not marked it as kept"
@@ -352,7 +351,7 @@ def _fail(job: JobState, pending: PendingRequest, why: str) -> bool:
     if pending.is_applied and pending.request.action is Action.ROLLBACK:
         why = f"{pending.changes}, but {why}. Until a checkpoint is committed, a requeue would undo the rollback"
     elif pending.saves_present and pending.phase is RequestPhase.SAVING:
-        option = "the script's own option for step" if untracked.is_default(job) else "--ckpt-step"
+        option = "the script's own option for step" if job.has_megatrons_writer else "--ckpt-step"
         fix = f"to go back without it, stop the job, and start it with {option} {pending.request.step}"
         why = f"the job has not gone back, because it cannot save the present step first: {why}; {fix}"
     elif pending.is_applied and (home := job.saves.moves.home):

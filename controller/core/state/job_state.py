@@ -368,6 +368,11 @@ class JobState(msgspec.Struct):
         return self.script.limits.saves_itself and self.settings.trainer_save_dir == self.settings.save
 
     @property
+    def has_megatrons_writer(self) -> bool:
+        """Whether Megatron writes the durable checkpoints at present, so that the ledger lacks them."""
+        return self.script.is_megatron and self.command_limits.saves_itself
+
+    @property
     def may_load_unseen(self) -> bool:
         """Whether the script or its framework may load another checkpoint than the round's."""
         if self.settings.trainer_save_dir is not None or self.risk.latest.first_gap is Gap.OWN_CHECKPOINTS:

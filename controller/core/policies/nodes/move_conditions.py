@@ -4,7 +4,6 @@ from .....protocol.control.script_requests import InexactResumes
 from .....protocol.optional.parts import OptionalPart
 from .....protocol.remarks import Topic
 from .....protocol.reports.node_health import Damage
-from ...saves.tiers import untracked
 from ...saves.trust import trust
 from ...state.doubts import Reason
 from ...state.job_state import JobState
@@ -97,7 +96,7 @@ def checkpoint_refusal(job: JobState, *, keeps: bool) -> str:
     saves_itself = job.command_limits.saves_itself or job.script.own_saves_round >= job.budget.first_round
     if job.round.assignments and not job.keeps_saves and not saves_itself:
         return "the job has no checkpoint directory: start it with --save"
-    if keeps and untracked.is_default(job):  # Megatron's adapter marks the checkpoint
+    if keeps and job.has_megatrons_writer:  # Megatron's adapter marks the checkpoint
         return job.command_limits.refusals.get("keep", "")
     if keeps and saves_itself:
         return (

@@ -15,7 +15,7 @@ from .. import retention
 
 def is_default(job: JobState) -> bool:
     """Whether the checkpoints that the ranks save at present are untracked."""
-    return job.script.is_megatron and job.command_limits.saves_itself
+    return job.has_megatrons_writer
 
 
 def frameworks_step(job: JobState) -> int | None:

@@ -168,8 +168,9 @@ def _describe(job: JobState, found: Divergence) -> str:
 
 def _advice(job: JobState, found: Divergence) -> str:
     script = job.script
-    is_frameworks = script.own_saves_round >= 0 or script.framework_step >= found.step
-    if is_frameworks or found.function or not job.keeps_saves or "rollback" in job.command_limits.refusals:
+    is_megatrons = job.has_megatrons_writer
+    is_out_of_reach = not is_megatrons and (script.framework_step >= found.step or not job.keeps_saves)
+    if is_out_of_reach or script.own_saves_round >= 0 or found.function or "rollback" in job.command_limits.refusals:
         return f"To go back, stop it, remove the cause, and start it from a checkpoint before step {found.step}"
     # A good checkpoint that is still being written will take the place of the kept one.
     own = (record for record in job.saves.records.values() if job.is_of_round(record.save))
@@ -177,7 +178,7 @@ def _advice(job: JobState, found: Divergence) -> str:
     if kept := _kept(job, found):
         steps.append(kept.step)
     step = last_good_step(steps, found.step)
-    if step is not None:
+    if step is not None and not is_megatrons:  # the ledger has only the standby and local checkpoints of such a job
         command = job.recommended(f"rollback {step}")
         kept_text = f"It keeps the checkpoint of step {step}"
         if step + 1 == found.step:

@@ -7,6 +7,7 @@ from perdure.controller.core.state.phase import JobPhase
 from perdure.protocol.control.operator_request import Action
 from perdure.protocol.control.rank_orders import RollbackOrder
 from perdure.protocol.control.script_requests import GROUP_SIZE, CommandLimits, FrameworkCheckpoint
+from perdure.protocol.divergence import LossReport, LossState
 
 from ....mentions import Mentions
 from ..harness_with_operator import OperatedHarness
@@ -102,6 +103,13 @@ def test_a_commit_of_the_new_branch_makes_the_rollback_final():
     go_back(core)
     core.do(FrameworkCheckpoint(11, 1, seconds=1.0))
     assert core.outcome().startswith("the steps after 10 are abandoned")
+
+
+def test_the_advice_for_a_loss_that_is_not_finite_names_no_standby_checkpoint():
+    core = trained()
+    core.published(33)
+    core.do(LossReport(round=0, rank=0, step=35, state=LossState.DIVERGED))
+    assert core.logged("diverged") == [Mentions("lists an earlier step", "rollback STEP")]
 
 
 @pytest.mark.parametrize(("is_kept", "text"), [(True, "exempt from most_recent_k"), (False, "not marked it as kept")])
