@@ -121,4 +121,5 @@ def test_a_clock_that_was_ahead_does_not_disable_the_time_limit(launch, tmp_path
     job = running(launch, source=source, env=env, exit_duration_in_mins=3, preload="off")
     os.kill(job.controller_pid(), signal.SIGKILL)
     assert job.wait_end() == 0
+    assert job.reason().startswith("stopped after step ")
     assert "exit_duration_in_mins" in job.reason()

@@ -139,12 +139,13 @@ def test_bridge_warns_once_of_other_data_and_trains_on(pretrain, writer):
         assert job.wait_end(DEADLINE_S) == 0, job.output()
         return job
 
-    run()
+    assert run().reason().startswith("stopped after step 2 of 6 ")
     assert warnings_on_data(run()) == []
     job = run(("raise:0:5",), random_seed=7)
     [warning] = warnings_on_data(job)
     assert "since step 4: the seed is 7 instead of 1234. Megatron continues from its count" in warning
     assert resumed_from(job) == [0, 2, 4, 4]
+    assert job.reason() == "completed"
 
 
 @pytest.mark.fault
@@ -155,6 +156,7 @@ def test_megatron_lm_warns_of_other_data(pretrain):
     job = lm_jobs.run(pretrain, {"arguments": f"{arguments} --seed 6"}, nproc=1)
     [warning] = warnings_on_data(job)
     assert "since step 2: the seed is 6 instead of 5." in warning
+    assert job.reason().startswith("stopped after step 4 of ")
 
 
 @pytest.mark.fault

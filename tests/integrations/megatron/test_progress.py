@@ -49,6 +49,18 @@ def test_each_skipped_step_renews_the_timeouts_of_the_setup_but_is_no_finished_s
     round.ping.assert_not_called()
 
 
+@pytest.mark.parametrize(("finished", "last_steps"), [(4, []), (6, [4])])
+def test_a_training_whose_last_steps_are_skipped_ends_at_its_last_trained_one(monkeypatch, finished, last_steps):
+    reported = []
+    monkeypatch.setattr("perdure.integrations.megatron.progress.report_last_step", reported.append)
+    round = mock_round(settings=Settings())
+    round.rank = 0
+    progress = LoopProgress(round, lambda: finished, uses_sections=False)
+    progress.leave_step(4)
+    progress.on_train_end()
+    assert reported == last_steps
+
+
 def test_only_the_code_around_the_last_evaluations_follows_the_training():
     round = mock_round(settings=Settings())
     progress = LoopProgress(round, lambda: 4, uses_sections=False)
