@@ -15,6 +15,7 @@ from ..controller.history.attempt import AttemptHistory
 from ..controller.history.reader import HistoryReader
 from ..controller.history.records import HistoryError
 from ..controller.model.build import build_model
+from ..controller.model.training import Training
 from ..controller.model.types import SEVERITY, HealthState, JobModel
 from ..protocol.host.directory_trial import within
 from ..protocol.host.notes import described
@@ -125,6 +126,8 @@ def _read(run_dir: Path) -> FoundJob:
             raise
         return FoundJob(failed)
     model = build_model(attempts, time.time())
+    if model.began != attempts[0].began:
+        Training(attempts)  # raises here, for this job alone, if the attempts of an earlier training are damaged
     nodes = read_nodes(run_dir, attempts, model)
     error = next((attempt.damage for attempt in attempts if attempt.damage), None)
     listed = replace(listed_job(run_dir, model), failed_nodes=nodes.faults, error=error)

@@ -39,10 +39,10 @@ Test a cluster or a script:
   chaos        inject faults into a running job, and report the outcomes
 
 Watch and diagnose:
-  jobs         list jobs with their health, and the nodes that fail repeatedly
+  jobs         list jobs by training, with what each has lost, and the bad nodes
   status       show a job's health, step, checkpoints and goodput
   inspect      show a job's faults with their root causes and costs
-  report       write a job's progress, goodput and faults to one HTML file
+  report       write the progress and faults of a job or training to one HTML file
   stacks       show where all ranks of a running job are now
 
 Control a running job:

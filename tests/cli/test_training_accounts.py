@@ -181,6 +181,16 @@ def test_a_run_directory_that_was_used_again_has_two_trainings(listing, capsys):
     assert [line.split()[-5] for line in capsys.readouterr().out.splitlines() if line.endswith(" run")] == ["10", "30"]
 
 
+def test_a_damaged_earlier_attempt_does_not_hide_the_other_trainings(capsys):
+    Written("run/attempt-1", MONDAY).train(0, 10).log("rollback").end(0)
+    Written("run", MONDAY + 20 * HOUR, id=8, attempt=2).train(0, 30).end(0)
+    job("a", 0, save="/other", id=9).train(0, 20).end()
+    assert main(["jobs"]) == 1
+    out, err = capsys.readouterr()
+    assert "20 steps gained" in out
+    assert "its history is damaged" in err
+
+
 def test_the_weeks_add_up_to_the_training(tmp_path):
     write_long_training(tmp_path)
     training = Training([HistoryReader(each).read()[0] for each in sorted(tmp_path.iterdir())])
