@@ -43,12 +43,12 @@ from .fp8_state import has_delayed_scaling, has_unloadable_experts
 from .framework import Framework
 from .job_save import jobs_path
 from .megatron_writer.guarded_saves import MegatronSaves
-from .megatron_writer.rollback import objection_to_base
 from .megatron_writer.whole_checkpoint import WholeCheckpoint, can_keep_whole
 from .origin import is_evaluation, omitted_state
 from .perdure_writer.writer import PerdureWriter, describe_delegation
 from .resume.check_notes import note_load
 from .resume.loading import CheckpointLoad
+from .resume.rollback_base import objection_to_base
 from .standbys.eligibility import StandbySupport, starts_elsewhere
 from .standbys.saving import MegatronStandbys
 from .writer_choice import WriterChoice, blocking_features, has_foreign_manager

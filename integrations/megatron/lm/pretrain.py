@@ -403,7 +403,7 @@ def _serve_features(patches: Patches, blocks: Blocks) -> None:
 def _leave_saves_alone(patches: Patches, round: Round, config: Config) -> None:
     """Look after only the workers of a job whose saves write no weights."""
     why = "Megatron-LM saves no weights with --freeze-all-layers: use `perdure stop`"
-    refusals = dict.fromkeys(("checkpoint", "rollback", *LIVE_SETTINGS), why)
+    refusals: dict[str, str] = dict.fromkeys(("checkpoint", "rollback", *LIVE_SETTINGS), why)
     declare_limits(round, config.checkpoint, refusals, saves_itself=True)
     patches.wrap(_module("async_utils"), "schedule_async_save", schedule_async_save, also_in=EVERYWHERE)
 

@@ -41,6 +41,7 @@ def run(tmp_path, monkeypatch):
         local = local_step and Resume(SaveId(local_step, 1, 0), world_size=2, local=True)
         settings = Settings(ckpt_step=options["ckpt_step"])
         round = MagicMock(attempt_id=attempt, rank=1, world_size=2, resume=local, settings=settings)
+        round._orders.rollback_base = None
         block = SimpleNamespace(**options)
         megatron = MegatronLM(round, SimpleNamespace(checkpoint=block, train=block, model=block, peft=None), None)
         origin = megatron.origin(round, repeat=0, call=0)

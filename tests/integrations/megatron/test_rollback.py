@@ -13,6 +13,7 @@ from perdure.integrations.megatron.checkpoints import native_format
 from perdure.integrations.megatron.checkpoints.directory import SUPERSEDED
 from perdure.integrations.megatron.checkpoints.megatron_writer import rollback
 from perdure.integrations.megatron.checkpoints.origin import Origin
+from perdure.integrations.megatron.checkpoints.resume import rollback_base
 from perdure.protocol.control.rank_orders import RankOrders, RollbackOrder, StepOrder
 
 from ...mentions import Mentions
@@ -27,7 +28,7 @@ both_kinds = pytest.mark.parametrize("async_save", [False, True])
 def damaged(monkeypatch):
     """The names of the checkpoints that count as damaged. The stand-in's files have no checksums."""
     names = set()
-    for module in (rollback, native_format):
+    for module in (rollback_base, native_format):
         monkeypatch.setattr(module, "visible_damage", lambda path: "torn" if path.name in names else None)
     return names
 
@@ -198,4 +199,4 @@ def test_a_base_that_no_later_job_would_continue_is_refused(tmp_path, damaged, s
     megatron = train(tmp_path, 8, **options)
     (tmp_path / committed_name(12)).mkdir()  # it is being written
     damaged.add(committed_name(8))
-    assert rollback.objection_to_base(megatron.round, megatron.options, current, step) == reason
+    assert rollback_base.objection_to_base(megatron.round, megatron.options, current, step) == reason

@@ -1,6 +1,7 @@
 """`perdure rollback` for the checkpoints that Megatron writes. `phases/operator_rollback.py` in the controller decides.
 
-1. While the ranks train on, they verify the *base*, the checkpoint to go back to. Retention spares it from then on.
+1. While the ranks train on, they verify the *base*, the checkpoint to go back to (`resume/rollback_base.py`).
+   Retention spares it from then on.
 2. The next round loads the base (`resume/search.py`). No file has changed yet, so the rollback can be undone.
 3. Once it is final, or before the new branch's first commit, rank 0 *records* it: the other branch's checkpoints get
    the mark `ABANDONED`, and the tracker files name the base. Later jobs then follow it, even without perdure.
@@ -16,72 +17,31 @@ from itertools import count, filterfalse
 from pathlib import Path
 
 from .....checkpoint_io.format.marks import ABANDONED
-from .....checkpoint_io.format.names import DCP_METADATA, committed_name
+from .....checkpoint_io.format.names import committed_name
 from .....protocol.checkpoints import is_milestone
 from .....protocol.host.files import sync_directory, write_atomic
 from .....protocol.host.limited_reads import read_limited
-from .....worker_runtime import Round
 from .....worker_runtime.training.boundary.files import is_url
-from ...commands import OWN_ROLLBACK
 from ...protocols import CheckpointOptions
 from ..directory import (
     SUPERSEDED,
-    content_damage,
     counted_steps,
     has_trackers,
-    has_unlisted_files,
     is_abandoned,
-    is_perdures,
     point_trackers,
-    read_origin,
     remove_trackers,
     save_roots,
     steps_in,
     tracked_step,
-    visible_damage,
 )
-from ..origin import ORIGIN_FILE, Origin, ResumeCandidate
-from ..resume.load_decision import LoadDecision, is_own, judge
+from ..origin import ORIGIN_FILE
 
 PREFIX = "abandoned_"
 """Begins the name of a replaced checkpoint in `SUPERSEDED`. Bridge 0.6 would count any `iter_N` there."""
 _REPLACED = re.compile(PREFIX + r"(?P<step>\d+)_\d+")
-NEAREST = 5
-"""How many other steps the refusal of a missing one names."""
 
 
-def objection_to_base(round: Round, config: CheckpointOptions, current: Origin, step: int) -> str | None:
-    """Return why the training cannot go back to `step`, as far as this rank's share shows. This is no collective call.
-
-    It runs in another thread than the training's, and raises OSError or ValueError if it cannot read a file.
-    """
-    base = ResumeCandidate(step, None, str(config.save))
-    if round.rank == 0 and (why := _why_unusable(base, current)):
-        return why
-    return content_damage(base.path, round.rank, round.world_size)
-
-
-def _why_unusable(base: ResumeCandidate, current: Origin) -> str | None:
-    root = Path(base.root)
-    committed = _committed_steps(root)
-    if base.step not in committed:
-        nearest = sorted(committed, key=lambda step: abs(step - base.step))[:NEAREST]
-        others = f"the nearest are {', '.join(map(str, sorted(nearest)))}" if nearest else "it has none"
-        return f"Megatron has committed no checkpoint of that step to {root}; {others}"
-    if is_perdures(base.path):
-        return f"perdure's writer has saved it, and this job has Megatron's: {OWN_ROLLBACK}"
-    lists_files = (base.path / DCP_METADATA).exists() or not has_unlisted_files(base.path)
-    if lists_files and (damage := visible_damage(base.path)):
-        return damage
-    base = base.with_origin(read_origin(base.path))
-    if base.origin is not None and base.origin.lacks:
-        return f"it was saved without {' and '.join(base.origin.lacks)}, so the training cannot continue exactly"
-    if not is_own(base, current) or judge(base, current, is_restart=True) is not LoadDecision.RESUME:
-        return f"it has other load options than this job, or belongs to another training: {OWN_ROLLBACK}"
-    return None
-
-
-def _committed_steps(root: Path) -> list[int]:
+def finished_steps(root: Path) -> list[int]:
     """Return the steps in `root` that are not known to be unfinished, on any branch."""
     tracked = tracked_step(root)
     steps: list[int] = []
@@ -114,7 +74,7 @@ def abandon_branch(config: CheckpointOptions, base: int, pending: Collection[int
 
 
 def _mark_after(root: Path, shared: int, *, spared: Collection[int]) -> None:
-    for step in _committed_steps(root):
+    for step in finished_steps(root):
         checkpoint = root / committed_name(step)
         if step <= shared or step in spared:
             continue
