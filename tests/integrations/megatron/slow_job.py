@@ -2,6 +2,7 @@
 
 work_s: how long rank 0 executes Python in one microbatch of step 3, and how long it blocks at the end of the training
 compile_s: how long each rank blocks in its first forward pass and in its first backward pass, as a compiler does
+skip_s: how long Bridge takes to read the batch of a skipped step
 until_logged: the first backward pass also blocks until the job's log has this text
 """
 
@@ -20,6 +21,7 @@ import torch
 options = json.loads(sys.argv[1])
 WORK_S = options.pop("work_s", 0)
 COMPILE_S = options.pop("compile_s", 0)
+SKIP_S = options.pop("skip_s", 0)
 UNTIL_LOGGED = options.pop("until_logged", "")
 sys.argv[1] = json.dumps(options)
 
@@ -55,7 +57,16 @@ class SlowWork(tiny_bridge.Faults):
         super().on_train_end(context)
 
 
+def slow_down_skips():
+    from megatron.bridge.training import train
+
+    skip = train._dummy_train_step
+    train._dummy_train_step = lambda *args, **kwargs: time.sleep(SKIP_S) or skip(*args, **kwargs)
+
+
 if __name__ == "__main__":
+    if SKIP_S:
+        slow_down_skips()
     tiny_bridge.Faults = SlowWork
     if "arguments" in options:
         runpy.run_path(str(Path(__file__).with_name("tiny_megatron_lm.py")), run_name="__main__")
