@@ -3,11 +3,13 @@
 The embeddings have twice that rate, and so a group that differs from another only in it.
 
 lowers: a step and a rate, which the script gives its running optimizer after that step.
+recipe: train in FP8, as fp8_job.py does.
 """
 
 import json
 import sys
 from dataclasses import dataclass
+from importlib import import_module
 from pathlib import Path
 
 import perdure.megatron
@@ -57,4 +59,5 @@ if __name__ == "__main__":
     if given.get("enable", True):
         perdure.megatron.enable()
     tiny_bridge.configuration = configuration
-    tiny_bridge.main(given, [Rates(*given.pop("lowers", ()))])
+    script = import_module("perdure.tests.integrations.megatron.fp8_job") if "recipe" in given else tiny_bridge
+    script.main(given, [Rates(*given.pop("lowers", ()))])

@@ -1,5 +1,7 @@
 """A Bridge training continues with another learning rate, and keeps its optimizer's state."""
 
+from functools import partial
+
 import pytest
 
 from perdure.integrations.megatron.bridge.learning_rates import refuse_other_rates, take_rates
@@ -8,6 +10,7 @@ from perdure.worker_runtime.training.job_requests import ScriptRefused
 
 from ...faults.operator_commands import begin, outcome
 from ...suites import in_release
+from .fp8_jobs import fp8_options
 from .held_jobs import holds, release, save, wait_before
 from .jobs import BRIDGES, DEADLINE_S, SHORT, options, reports, resumed_from, weights
 
@@ -95,9 +98,9 @@ def rates(job):
 def lowered_after(plain, tmp_path):
     """Return a function that gives the weights of a plain run that lowers its rates after a step, without a load."""
 
-    def run(step, **blocks):
+    def run(step, build=options, **blocks):
         set_rate(tmp_path / "plain", HIGH)
-        given = options(train=SHORT, checkpoint={"save": None, "load": None}, **blocks)
+        given = build(train=SHORT, checkpoint={"save": None, "load": None}, **blocks)
         job = plain(given | {"lowers": [step, LOW]}, script=SCRIPT)
         assert reports(job, "rates")[-1]["rates"] == [LOW, 2 * LOW, LOW]
         return weights(job)
@@ -107,11 +110,17 @@ def lowered_after(plain, tmp_path):
 
 @pytest.mark.fault
 @pytest.mark.xdist_group("bridge")
-@pytest.mark.parametrize("writer", [in_release({}), in_release(BRIDGES)], ids=["perdure", "bridge"])
-def test_a_reloaded_rate_lasts_through_a_rollback_a_fault_and_a_requeue(pretrain, lowered_after, tmp_path, writer):
+@pytest.mark.parametrize(
+    ("build", "writer"),
+    [in_release(options, {}), in_release(options, BRIDGES), in_release(partial(fp8_options, "delayed"), {})],
+    ids=["perdure", "bridge", "fp8"],
+)
+def test_a_reloaded_rate_lasts_through_a_rollback_a_fault_and_a_requeue(
+    pretrain, lowered_after, tmp_path, build, writer
+):
     set_rate(tmp_path / "home", HIGH)
     faults = [*holds(5, 6, 7, 9), "barrier:8", "kill:1:8"]
-    given = options("dp", faults, train=SHORT, checkpoint=writer | {"save_interval": 3})
+    given = build(faults=faults, train=SHORT, checkpoint=writer | {"save_interval": 3})
     job = pretrain(given, script=SCRIPT, standby_interval=1)
     wait_before(job, 5)
     set_rate(job.home, LOW)
@@ -136,7 +145,7 @@ def test_a_reloaded_rate_lasts_through_a_rollback_a_fault_and_a_requeue(pretrain
     assert job.wait_end(DEADLINE_S) == 0, job.output()
     assert resumed_from(job) == [0, 5, 3, 7, 9]
     assert {rate for _, rate in rates(job)[5:]} == {LOW}
-    assert weights(job) == lowered_after(3)
+    assert weights(job) == lowered_after(3, build)
 
 
 @pytest.mark.fault
