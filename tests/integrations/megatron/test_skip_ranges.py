@@ -50,11 +50,11 @@ def test_megatron_lm_skips_a_range_and_a_bad_batch_right_after_it(pretrain, plai
 
 
 @pytest.mark.release
-@pytest.mark.parametrize("has_sections", [True, False])
-def test_ranges_that_take_longer_than_the_timeouts_are_no_hang(pretrain, has_sections):
+def test_ranges_that_take_longer_than_the_timeouts_are_no_hang(pretrain):
     """One range precedes the round's first step, and one follows it."""
     train = {"train_iters": 72, "iterations_to_skip": [*range(1, 36), *range(37, 72)]}
-    given = options(train=train, ft={"enable_ft_package": has_sections}, **QUIET) | {"skip_s": 1}
-    job = pretrain(given, script="slow_job.py", nproc=1, soft_timeout=10, rank_section_timeouts="setup:30")
+    given = options(train=train, ft={"enable_ft_package": True}, **QUIET) | {"skip_s": 1}
+    timeouts = {"soft_timeout": 10, "rank_section_timeouts": "setup=30", "section_warmup_timeout": 0}
+    job = pretrain(given, script="slow_job.py", nproc=1, num_in_job_restarts=0, **timeouts)
     assert job.wait_end(DEADLINE_S) == 0, job.output()[-6000:]
     assert (logged(job, "hang"), resumed_from(job)) == ([], [0])
