@@ -65,6 +65,15 @@ def test_a_copy_is_a_training_of_its_own():
     assert (Attempt("a").step, Attempt("b").step) == (15, 18)
 
 
+def test_a_copy_skips_the_same_ranges():
+    ranges = (SkipRange(11, 50),)
+    Attempt("a").train(10)
+    record = read_training(Path("a", IN_HOME)).training
+    write_training(Path("a", IN_HOME), replace(record, skip_ranges=ranges), had_checkpoint=True)
+    shutil.copytree("a", "b")
+    assert Attempt("b").order("n0").skip_ranges == ranges
+
+
 @pytest.mark.parametrize("name", ["a", "b"])
 def test_a_restored_backup_gets_none_of_the_later_work(name):
     Attempt("a").train(10)
