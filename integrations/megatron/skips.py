@@ -4,6 +4,7 @@ from collections.abc import Callable, Iterator
 from importlib import import_module
 from typing import Any
 
+from ...protocol.host.paths import absolute_path
 from ...protocol.patching.patches import Patches
 from ...worker_runtime import Round
 from ...worker_runtime.training.job_requests import refuse_script, report_skip_options
@@ -105,7 +106,7 @@ def _refuse_unless_skippable(ranges: list[SkipRange], round: Round, config: Conf
         return
     refused = f"perdure rollback --skip {ranges[0]} cannot be obeyed"
     if round.settings.save is None:
-        fix = f"start it with --save {config.checkpoint.save}"
+        fix = f"start it with --save {absolute_path(str(config.checkpoint.save))}"
         raise refuse_script(f"{refused}, because this job keeps no record of the training: {fix}")
     if obstacle:
         fix = f"continue with the former configuration until step {ranges[-1].last + 1}"
