@@ -8,7 +8,7 @@ import argparse
 import difflib
 import re
 import shutil
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any, NoReturn
 
 from ..protocol.exit_codes import ExitCode
@@ -52,6 +52,8 @@ class Parser(argparse.ArgumentParser):
         """The options that may be abbreviated, because torchrun allows that: `--nnode` is common."""
         self.actions: Sequence[str] = ()
         """The command's actions, of which the first may be left out before a directory or a job."""
+        self.is_target: Callable[[str], bool] = lambda word: False
+        """Whether a word that resembles an action names an existing directory or job."""
         self.short_help = short_help
         if short_help is not None:
             text = "List all options and settings."
@@ -71,9 +73,14 @@ class Parser(argparse.ArgumentParser):
         return f"{head.format_help()}\nexamples:\n{self.short_help.examples}\n{options.format_help()}"
 
     def parse_known_args(self, args: Any = None, namespace: Any = None) -> Any:  # pyright: ignore[reportIncompatibleMethodOverride]
-        if self.actions and args and not args[0].startswith("-") and not nearest(args[0], self.actions, 0.8):
+        if self.actions and args and self._omits_action(args[0]):
             args = [self.actions[0], *args]
         return super().parse_known_args(self._expanded(list(args)) if self.abbreviated else args, namespace)
+
+    def _omits_action(self, first: str) -> bool:
+        if first.startswith("-") or first in self.actions:
+            return False
+        return not nearest(first, self.actions, 0.8) or self.is_target(first)
 
     def _expanded(self, words: list[str]) -> list[str]:
         """Return `words` with the unambiguous abbreviations before the user's program written out."""

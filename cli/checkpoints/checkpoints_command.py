@@ -79,6 +79,7 @@ class TierDirectories(msgspec.Struct, frozen=True):
 
 def add_arguments(parser: Parser) -> None:
     parser.actions = list(ACTIONS)
+    parser.is_target = job_selection.is_job
     add_directories(parser)
     add_json(parser)
     parser.set_defaults(job=None, run_dir=None, save=None, local=None, step=None, json=False)

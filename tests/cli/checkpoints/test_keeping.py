@@ -26,7 +26,7 @@ from perdure.protocol.checkpoints import Prune, SaveEvent, SaveId, Tier
 from perdure.protocol.messages.agent_daemon import Begin
 
 from ...checkpoint_io.sample_checkpoints import written_save
-from ..checkpoint_directories import call
+from ..checkpoint_directories import call, objects
 
 
 class Saves:
@@ -182,3 +182,10 @@ def test_prune_spares_the_multiples_of_save_retain_interval(tmp_path, monkeypatc
     saves.commit(10, 20, 30, 40, 50)
     assert call(capsys, "prune", "--keep", 1, "--yes", *words)[0] == 0
     assert saves.usable() == [20, 40, 50]
+
+
+@pytest.mark.parametrize("words", [("./keep",), ("keep/",), ("keep1",), ("list", "keep")], ids=" ".join)
+def test_a_directory_whose_name_resembles_an_action_is_listed(tmp_path, monkeypatch, capsys, words):
+    monkeypatch.chdir(tmp_path)
+    Saves(tmp_path / words[-1], tmp_path / "scratch").commit(10)
+    assert [row["step"] for row in objects(capsys, *words)] == [10]
