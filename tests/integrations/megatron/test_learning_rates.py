@@ -98,9 +98,9 @@ def rates(job):
 def lowered_after(plain, tmp_path):
     """Return a function that gives the weights of a plain run that lowers its rates after a step, without a load."""
 
-    def run(step, build=options, **blocks):
+    def run(step, build=options, train=SHORT, **blocks):
         set_rate(tmp_path / "plain", HIGH)
-        given = build(train=SHORT, checkpoint={"save": None, "load": None}, **blocks)
+        given = build(train=train, checkpoint={"save": None, "load": None}, **blocks)
         job = plain(given | {"lowers": [step, LOW]}, script=SCRIPT)
         assert reports(job, "rates")[-1]["rates"] == [LOW, 2 * LOW, LOW]
         return weights(job)
@@ -172,3 +172,20 @@ def test_a_later_job_needs_the_override_to_go_back_with_another_rate(pretrain, l
     job, code = run(checkpoint={"ckpt_step": 4})
     assert code == 0, job.output()
     assert (resumed_from(job), weights(job)) == ([0, 4], lowered_after(4, **undivided))
+
+
+@pytest.mark.fault
+@pytest.mark.xdist_group("bridge")
+@pytest.mark.release
+def test_a_later_job_with_another_rate_keeps_its_position_in_the_schedule_after_a_skip(
+    pretrain, lowered_after, tmp_path
+):
+    skipping = SHORT | {"iterations_to_skip": [3]}
+    set_rate(tmp_path / "home", HIGH)
+    job = pretrain(options(train=skipping | {"exit_interval": 6}), script=SCRIPT)
+    assert job.wait_end(DEADLINE_S) == 0, job.output()
+
+    set_rate(job.home, LOW)
+    job = pretrain(options(train=skipping), script=SCRIPT)
+    assert job.wait_end(DEADLINE_S) == 0, job.output()
+    assert (resumed_from(job), weights(job)) == ([0, 6], lowered_after(6, train=skipping))

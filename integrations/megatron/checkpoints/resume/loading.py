@@ -26,6 +26,7 @@ from .....protocol.host.slurm import runs_in_turn
 from .....protocol.optional.switches import STANDBYS
 from .....protocol.patching.patches import Patches
 from .....worker_runtime import Round
+from .....worker_runtime.resume_check.check import current_check
 from .....worker_runtime.training.job_requests import ScriptRefused, report_checkpoint_in
 from .....worker_runtime.training.runtime_notes import Experiment, is_device_failure, is_peer_error
 from ...settings import warn_once
@@ -379,15 +380,17 @@ class CheckpointLoad:
         """Keep the saved position of the learning rate schedule, unless the user has changed the recipe.
 
         With `override_opt_param_scheduler`, which the recipes set, Megatron moves it to the count of consumed samples.
-        That count includes skipped steps, which have not advanced the schedule.
+        That count includes skipped steps, which have not advanced the schedule. With other rates, the position stays
+        too, because Bridge alone cannot load such a checkpoint.
         """
         positions: list[int] = []
         is_same = saved is not None and (saved.attempt == self._origin.attempt or saved.recipe == self._origin.recipe)
         with Patches() as patches:
-            if is_same and hasattr(scheduler, "num_steps"):
+            if hasattr(scheduler, "num_steps"):
                 patches.after(scheduler, "load_state_dict", lambda: positions.append(scheduler.num_steps))
             yield
-        if positions and scheduler.num_steps != positions[-1]:
+        keeps_position = is_same or current_check().has_new_rates
+        if keeps_position and positions and scheduler.num_steps != positions[-1]:
             scheduler.num_steps = positions[-1]
             scheduler.step(increment=0)
 
