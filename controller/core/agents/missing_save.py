@@ -70,7 +70,9 @@ def note_formed(job: JobState) -> None:
 
 
 def _binds(job: JobState, committed: CommittedStep) -> bool:
-    return committed.home == job.save_directory and job.editions.first_command in committed.commands
+    # Counts without a command may be this training's, and waiting loses nothing.
+    is_other_command = bool(committed.commands) and job.editions.first_command not in committed.commands
+    return committed.home == job.save_directory and not is_other_command
 
 
 def end_job(job: JobState, committed: CommittedStep) -> bool:

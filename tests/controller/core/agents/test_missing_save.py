@@ -100,6 +100,12 @@ def test_a_new_launch_or_another_directory_starts_over(settings, hello):
     assert core.state.past.committed is None
 
 
+def test_counts_that_name_no_command_are_awaited():
+    past = past_after_commit(PERDURE)
+    core = start(PERDURE, replace(past, committed=replace(past.committed, commands=())))
+    assert (core.phase, awaited(core)) == (JobPhase.FORMING, ("/save",))
+
+
 def test_a_checkpoint_that_has_turned_out_bad_is_not_awaited():
     core = SavingHarness((1,), PERDURE).open()
     save = core.published(6)
