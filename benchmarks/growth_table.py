@@ -68,6 +68,8 @@ CASES = [
     Case("perdure checkpoints verify", 64, "ranks", with_shards("verify")),
     Case("perdure checkpoints prune", 20, "checkpoints", with_checkpoints("prune --keep=1 --yes")),
     Case("perdure checkpoints prune", 64, "ranks", with_shards("prune --keep=1 --yes")),
+    Case("perdure checkpoints keep", 20, "checkpoints", with_checkpoints("keep 1")),
+    Case("perdure checkpoints unkeep", 20, "checkpoints", with_checkpoints("unkeep 1")),
     Case("perdure checkpoints copy", 64, "ranks", with_shards("copy --step=1 copied")),
     Case("perdure checkpoints export", PARAMETERS, "tensors", functions.export),
     Case("perdure run, perdure controller", RANKS, "ranks in a start and a restart", commands.start_and_restart),

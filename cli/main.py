@@ -42,7 +42,7 @@ Watch and diagnose:
   jobs         list jobs by training, with what each has lost, and the bad nodes
   status       show a job's health, step, checkpoints and goodput
   inspect      show a job's faults with their root causes and costs
-  report       write the progress and faults of a job or training to one HTML file
+  report       write the history of a job or a training to one HTML file
   stacks       show where all ranks of a running job are now
 
 Control a running job:

@@ -75,10 +75,19 @@ def test_a_retry_gives_way_to_a_newer_checkpoint(trainer: Trainer, tmp_path: Pat
 
 
 STOPPED_CLOCK = """
-import threading, time
-time.monotonic = lambda now=time.monotonic(): now
+import sys, threading, time
+now = time.monotonic()
+time.monotonic = lambda: now
+
+def wait_for(self, predicate, timeout=None, original=threading.Condition.wait_for):
+    global now
+    if sys._getframe(1).f_code.co_name == "_wait_to_retry":
+        now += timeout
+    return original(self, predicate, timeout)
+
+threading.Condition.wait_for = wait_for
 """
-"""Startup code for the writer process. `threading` keeps the real clock, so that its waits still end."""
+"""Startup code for a writer whose clock only counts the pauses between tries. `threading` keeps the real one."""
 
 
 @pytest.mark.cold
@@ -88,7 +97,7 @@ def test_the_deadline_ends_the_retries(tmp_path: Path, monkeypatch: pytest.Monke
     monkeypatch.setattr(writer_client, "GRACE_S", DEADLINE_S)
     with training() as trainer, tmpfs(tmp_path / "small", "1m") as small:
         trainer.warm_up(tmp_path / "warm")
-        # The first pause of 1 s fits into the timeout, and the second of 2 s does not.
+        # After the first pause, less than a second is left.
         trainer.write(1, None, small, deadline_s=1.5)
         failed = trainer.finish(1)[0]
         assert isinstance(failed, Failed)
