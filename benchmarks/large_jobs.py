@@ -22,10 +22,10 @@ class Stalls(NamedTuple):
 
 
 BRIDGE_STALLS = {
-    "dense": Stalls(perdure_s=0.071, peer_s=0.132),
-    "experts": Stalls(perdure_s=0.13, peer_s=0.41),
+    "dense": Stalls(perdure_s=0.077, peer_s=0.36),
+    "experts": Stalls(perdure_s=0.14, peer_s=0.71),
 }
-"""The peer is NVRx. The rank with experts has 48 layers of 16 gated experts."""
+"""From `checkpoint_megatron.py`. The peer is NVRx."""
 OWN_LOOP_STALLS = {
     "dense": Stalls(perdure_s=0.066, peer_s=0.066),
     "experts": Stalls(perdure_s=1.1, peer_s=1.1),

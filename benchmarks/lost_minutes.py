@@ -88,7 +88,7 @@ class Job:
     transfer_s: float = assumption(COPY_TIMES["transfer_s"], "moving a node's state to another node")
     memory_s: float = assumption(COPY_TIMES["memory_s"], "restoring from the node's own memory")
     rank_gb: float = assumption(RANK_GB, "the state of one rank, from which the times of its copies follow")
-    own_restart_s: float = assumption(3.0, "perdure's own part of a restart, as measured")
+    own_restart_s: float = assumption(5.0, "perdure's own part of a restart, as measured")
     cpu_s_per_gb: float = assumption(3.2, "the CPU time of perdure's replication at both ends, as measured")
     replicas: float = assumption(8, "the number of replicas in the layout that has them")
 
