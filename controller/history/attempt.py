@@ -37,7 +37,7 @@ from .records import (
 
 END_IS_MISSING = "the attempt's last records are missing"
 
-_LEAVING_EVENTS = frozenset({"complete", "left", "terminated", "ending"})
+_LEAVING_EVENTS = frozenset({"complete", "left", "terminated", "rollback", "ending"})
 
 
 class FailedRanks(NamedTuple):
@@ -61,7 +61,7 @@ class RoundHistory(msgspec.Struct, eq=False):
     """When all ranks had entered the training function."""
     completed: float | None = None
     left: float | None = None
-    """When the round completed, stopped for a planned restart, or was cut short by the end of the job."""
+    """When the round completed, stopped for a planned restart or a rollback, or was cut short by the end of the job."""
     failure: RoundFailed | None = None
     failed: FailedRanks = FailedRanks()
     """Complete even if the history does not keep the victims of `failure`."""

@@ -5,7 +5,8 @@
    the one whose checkpoint it resumes, or the previous one of its job.
 2. It begins a new training if the IDs differ, or if it starts from the beginning although a checkpoint was committed.
 3. An attempt that saves nothing belongs to no training if it runs beside one that trains, or if it succeeds. It may be
-   an evaluation. A start that fails between two jobs does belong to their training.
+   an evaluation. A start that fails between two jobs does belong to their training, also if the first one has
+   completed it.
 """
 
 from bisect import bisect_left
@@ -76,8 +77,17 @@ class _Group:
     script: str = ""
     work: _Work = _Work.NONE
     has_durable: bool = False
+    failed_starts: list[_Attempt] = field(default_factory=list[_Attempt])
+    """Those since the training was completed. They belong to it only if a later attempt continues it."""
 
     def add(self, attempt: _Attempt) -> None:
+        if attempt.work is _Work.NONE and self.attempts and self.attempts[-1].is_complete:
+            self.failed_starts.append(attempt)
+            return
+        for start in self.failed_starts:
+            if not start.overlaps(self.attempts[-1]):
+                self.attempts.append(start)
+        self.failed_starts.clear()
         self.attempts.append(attempt)
         self.id = attempt.id or self.id
         self.save = attempt.save or self.save
@@ -162,4 +172,4 @@ def _only_reads(attempt: _Attempt, group: _Group | None) -> bool:
     if attempt.work is _Work.STEPS:
         return attempt.has_succeeded and group.has_durable and attempt.previous is not last
     is_other_script = attempt.mark.script not in ("", group.script) and bool(group.script)
-    return attempt.has_succeeded or last.is_complete or is_other_script or attempt.overlaps(last)
+    return attempt.has_succeeded or is_other_script or attempt.overlaps(last)

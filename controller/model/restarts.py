@@ -92,15 +92,10 @@ def _measured(round: RoundHistory) -> _Measured | None:
     return None
 
 
-def _left_at(before: RoundHistory) -> float | None:
-    """Return when a round has ended for a planned restart or a rollback."""
-    return before.left or next((line.at for line in before.logged("rollback")), None)
-
-
 def _beginning(before: RoundHistory) -> float | None:
     if before.failure is not None:
         return before.failure.at
-    left = _left_at(before)
+    left = before.left
     if left is None or not before.progress:
         return left
     return min(before.progress[-1].at, left)
@@ -128,7 +123,7 @@ def _parts_until_entry(
     if measured is not None and measured.ready_s is not None:
         ready_s = measured.ready_s
     elif before.failure is None:
-        ready_s = round.began - (_left_at(before) or began)
+        ready_s = round.began - (before.left or began)
     elif (respawn_ms := before.phases.get("respawn_ms")) is not None:
         ready_s = respawn_ms / 1000
     else:

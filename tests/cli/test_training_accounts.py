@@ -153,6 +153,20 @@ def test_an_evaluation_that_reports_steps_is_not_part_of_the_training(listing):
     assert figures(listing()["total"]) == (30, 240, {})
 
 
+def test_a_start_that_fails_after_the_completion_counts_once_the_training_continues(listing):
+    job("a", 0).train(0, 20).end(0)
+    job("f", 21).train(20, 20, setup_s=2 * HOUR).fail().end(93)
+    job("E", 23).train(20, 20, setup_s=HOUR).end(0)
+    job("G", 24, script="evaluate.py").train(20, 20, setup_s=HOUR).end(1)
+    job("g", 25).train(20, 20, setup_s=HOUR).end(143)
+    assert names(listing()) == ["a"]
+    job("b", 26).train(20, 30).end(0)
+    job("H", 40).train(30, 30, setup_s=HOUR).end(1)
+    found = listing()
+    assert names(found) == ["afgb"]
+    assert figures(found["total"]) == (30, 240, {"setup": 24, "between_jobs": 24})
+
+
 def test_the_id_decides_where_it_is_known(listing):
     job("a", 0).train(0, 20).end()
     job("b", 20, save="/moved", id=8, former_ids=(7,)).train(20, 30).end()

@@ -143,10 +143,13 @@ def _resumes(job: JobState, round: RoundState) -> str:
         return "the framework has a checkpoint of its own"
     missing = f"{NO_CHECKPOINT} of this function" if job.completed else NO_CHECKPOINT
     records = (record for record in job.saves.records.values() if record.function == job.completed)
-    if any(record.local.quarantined or record.durable.quarantined for record in records):
+    has_quarantined = any(record.local.quarantined or record.durable.quarantined for record in records)
+    if has_quarantined:
         missing += " outside the quarantine"
     if round.index == job.budget.first_round:
         return missing  # the function runs for the first time
+    if job.command_limits.saves_itself and not has_quarantined:
+        return "the trainer writes its own checkpoints, and chooses the one to resume from"
     if _only_perdure_resumes(job):
         return f"{missing}, so the training starts over"
     return f"{missing}, so the training starts over unless the script loads one itself"

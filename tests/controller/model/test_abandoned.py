@@ -89,6 +89,16 @@ def test_a_rollback_abandons_checkpoints_and_steps_at_once(job):
     assert job.shown() == ({"local": 60, "durable": 60}, 61, 38)
 
 
+def test_the_restart_of_a_rollback_counts_as_a_restart(job):
+    job.at += 8  # the step that is under way, and its checkpoint
+    job.log("rollback", step=20)
+    job.at += 15
+    assert job.model().goodput.seconds[Part.UNKNOWN] == 0
+    job.train(20, 23)
+    seconds = {part: round(each, 3) for part, each in job.model().goodput.seconds.items() if each}
+    assert seconds == {Part.PRODUCTIVE: 23, Part.RECOMPUTED: 35 + 8, Part.RESTART: 15}
+
+
 def test_a_second_rollback_within_the_new_branch(job):
     job.log("rollback", step=20)
     job.train(20, 45)

@@ -4,6 +4,7 @@ import pytest
 from msgspec.structs import replace
 
 from perdure.controller.core.state.commands import Log
+from perdure.protocol.control.script_requests import CommandLimits
 from perdure.protocol.faults import FaultKind
 from perdure.protocol.reports.risk import Gap, Protection, RiskReport
 
@@ -130,3 +131,16 @@ def test_a_recovery_without_a_checkpoint_starts_over_unless_the_script_may_have_
         core.wait()
         core.enter(*core.seats)
     assert console_of(core).endswith(outcome)
+
+
+def test_a_recovery_does_not_say_that_a_trainer_with_its_own_checkpoints_starts_over():
+    core = CoreHarness(settings=RANK).form()
+    core.state.settings = replace(RANK, save="/save", trainer_save_dir="/save")
+    core.do(CommandLimits(0, saves_itself=True))
+    core.fault(core.seats[0])
+    core.settle()
+    while not core.logged("recovered"):
+        core.wait()
+        core.enter(*core.seats)
+    assert console_of(core).endswith("; the trainer writes its own checkpoints, and chooses the one to resume from")
+    assert "no complete checkpoint" not in core.logged("recovered")[0]
