@@ -19,6 +19,7 @@ from ..directory.prune import sweep
 from ..directory.training_file import trainings_on_node
 from ..directory.unconfirmed import is_unconfirmed
 from ..fetch.shard_copy import sweep as sweep_fetches
+from ..format.names import ORIGIN_FILE
 from ..format.shards import is_unsure, read_uncommitted
 from ..format.sidecar import BadFormat
 from ..storage.commits.found import FoundKind, FoundSave
@@ -151,7 +152,13 @@ def _ignored_warning(directory: str, founds: list[FoundSave]) -> str | None:
         f"{found.path.name} ({found.why})"
         for found in founds
         if found.kind in (FoundKind.FOREIGN, FoundKind.OTHER) and found.save is None and found.step > newest
+        if not _is_megatrons_own(found)
     ]
     if not ignored:
         return None
     return f"checkpoint daemon: ignoring in {directory}: {first_few(ignored, IGNORED_SHOWN)}"
+
+
+def _is_megatrons_own(found: FoundSave) -> bool:
+    """Whether Megatron has written it in a job of perdure. This scan may precede the script's `trainer_save_dir`."""
+    return found.kind is FoundKind.FOREIGN and (found.path / ORIGIN_FILE).exists()

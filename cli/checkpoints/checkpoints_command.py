@@ -23,6 +23,7 @@ from ...checkpoint_io.directory.claim import live_owner
 from ...checkpoint_io.format.names import DCP_METADATA, MANIFEST, committed_name
 from ...checkpoint_io.format.sidecar import BadFormat
 from ...checkpoint_io.storage.commits.copy_source import CopyError
+from ...checkpoint_io.storage.commits.found import FoundKind
 from ...checkpoint_io.storage.location import Location, location_of, storage
 from ...controller.history.reader import HistoryReader
 from ...controller.history.records import HistoryError
@@ -356,6 +357,10 @@ def do_prune(args: argparse.Namespace, directories: TierDirectories) -> ExitCode
         print_lines("there is nothing to delete")
     elif not args.yes:
         print_lines("nothing was deleted; add --yes to do it")
+    foreign = sum(row.kind is FoundKind.FOREIGN for row in rows)
+    if foreign and args.step is None:
+        fix = "delete those by hand, or set most_recent_k for a Megatron job"
+        print_lines(f"prune leaves the checkpoints that perdure's writer has not written, {foreign} here; {fix}")
     return ExitCode.FAILED if problems else ExitCode.COMPLETED
 
 

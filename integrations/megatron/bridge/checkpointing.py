@@ -146,6 +146,7 @@ def _with_precision(config: Any) -> Any:
         precision = import_module("megatron.bridge.training.mixed_precision").get_mixed_precision_config(precision)
     # A model may keep its options in a nested configuration, so its attributes are read one by one.
     names = [path.removeprefix("model.") for path in (*REQUIRED, *TESTED) if path.startswith("model.")]
+    names.append("fp8_recipe")
     model = {name: getattr(each, name) for each in (config.model, precision) for name in names if hasattr(each, name)}
     return SimpleNamespace(**vars(config) | {"model": SimpleNamespace(**model)})
 
@@ -334,8 +335,10 @@ class Bridge(Framework):
 
     def _load(self, checkpoints: RoundCheckpoints, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         load = checkpoints.load
-        if not load.is_pending or argument(original, "state", args, kwargs) is not self._state:
+        if argument(original, "state", args, kwargs) is not self._state:
             return original(*args, **kwargs)
+        if not load.is_pending:
+            return load.run_unsteered(partial(original, *args, **kwargs))
         model = argument(original, "model", args, kwargs)
         scheduler = argument(original, "opt_param_scheduler", args, kwargs)
         assert load.chosen is not None

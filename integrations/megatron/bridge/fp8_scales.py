@@ -6,8 +6,9 @@ Frozen layers update their scales and amax histories too. Bridge's filter drops 
 from typing import Any
 
 from ..checkpoints.fp8_pickles import is_refused_by_user
-from ..checkpoints.fp8_state import has_delayed_scaling, has_unloadable_experts
+from ..checkpoints.fp8_state import has_unloadable_experts
 from ..checkpoints.perdure_writer.version_checks import chunk_names
+from ..checkpoints.writer_choice import has_delayed_scaling
 
 EXTRA_STATE = "_extra_state"
 """In a layer of grouped experts, the number of the expert follows."""

@@ -378,12 +378,15 @@ def megatrons_steps_after(root: Path, step: int) -> list[int]:
     return [later for later in steps_in(root) if later > step and not is_perdures(root / committed_name(later))]
 
 
-def set_aside(root: Path, step: int) -> Path:
-    """Move a checkpoint that Megatron would overwrite into a subdirectory, and return its new path."""
+def set_aside(root: Path, step: int, retain_interval: int | None) -> Path:
+    """Move a checkpoint that Megatron would overwrite into a subdirectory, and return its new path.
+
+    It replaces an earlier one of its step there, unless that is kept, or a multiple of `retain_interval`.
+    """
     checkpoint = root / committed_name(step)
     target = root / SUPERSEDED / checkpoint.name
     target.parent.mkdir(exist_ok=True)
-    if is_kept(target):
+    if is_kept(target) or (is_milestone(step, retain_interval) and target.exists()):
         names = (f"kept{number}_{checkpoint.name}" for number in count(1))
         target.rename(next(filterfalse(os.path.lexists, map(target.with_name, names))))
     remove(target)

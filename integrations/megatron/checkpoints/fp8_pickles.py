@@ -1,9 +1,9 @@
-"""Lets Transformer Engine load the state of FP8's delayed scaling when a training resumes.
+"""Lets Transformer Engine load the state of FP8's delayed scaling from a training's own checkpoints.
 
 That state is a pickle. From version 2.18 on, Transformer Engine refuses it unless `ALLOW_PICKLES` is set, because a
 pickle can run any code. Setting that variable for a resume would trust whatever lies in `save`, although Megatron
 itself runs no code from there. So perdure accepts only a pickle that consists of a recipe, tensors and plain values.
-Any other load, such as that of `pretrained_checkpoint`, is left to Transformer Engine.
+A load from another directory, such as `pretrained_checkpoint`, is left to Transformer Engine.
 """
 
 import io

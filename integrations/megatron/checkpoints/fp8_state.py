@@ -26,6 +26,7 @@ from ....protocol.patching.patches import Call, Patches
 from ....worker_runtime.resume_check.check import current_check
 from ..protocols import Config
 from .collectives import distributed
+from .writer_choice import has_delayed_scaling
 
 FORWARD = "scaling_fwd"
 WEIGHTS = slice(1, None, 3)
@@ -75,10 +76,6 @@ def _host_copies(tensors: list[torch.Tensor]) -> Iterator[Any]:
         joined = torch.cat([tensor.detach().flatten() for tensor in tensors]).cpu()
         for part, tensor in zip(joined.split_with_sizes([each.numel() for each in tensors]), tensors, strict=True):
             yield part.view(tensor.shape).numpy()
-
-
-def has_delayed_scaling(options: Any) -> bool:
-    return bool(getattr(options, "fp8", None)) and getattr(options, "fp8_recipe", "delayed") == "delayed"
 
 
 def has_unloadable_experts(options: Any) -> bool:

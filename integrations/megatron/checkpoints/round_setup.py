@@ -39,7 +39,7 @@ from ..commands import OWN_ROLLBACK, declare_limits
 from ..protocols import CheckpointOptions, TrainContext
 from ..settings import has_automatic_local_interval, warn_of_failing_resumes, warn_once
 from .fp8_pickles import ALLOW_PICKLES, is_refused_by_user
-from .fp8_state import has_delayed_scaling, has_unloadable_experts
+from .fp8_state import has_unloadable_experts
 from .framework import Framework
 from .job_save import jobs_path
 from .megatron_writer.guarded_saves import MegatronSaves
@@ -51,7 +51,7 @@ from .resume.loading import CheckpointLoad
 from .resume.rollback_base import objection_to_base
 from .standbys.eligibility import StandbySupport, starts_elsewhere
 from .standbys.saving import MegatronStandbys
-from .writer_choice import WriterChoice, blocking_features, has_foreign_manager
+from .writer_choice import WriterChoice, blocking_features, has_delayed_scaling, has_foreign_manager
 
 
 @dataclass

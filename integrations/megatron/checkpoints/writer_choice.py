@@ -139,9 +139,15 @@ def uncovered_field(config: Config) -> str | None:
     if field := other_value(config, REQUIRED):
         return f"perdure's writer does not support {field}"
     if MEGATRON_UNTESTED not in os.environ and (field := other_value(config, TESTED)):
+        if has_delayed_scaling(config.model):
+            return f"perdure's writer does not support model.fp8 = {config.model.fp8} with delayed scaling"
         fix = "to use it anyway, pass --megatron-untested to perdure run"
         return f"perdure's writer is not fully tested with {field}; {fix}"
     return None
+
+
+def has_delayed_scaling(options: Any) -> bool:
+    return bool(getattr(options, "fp8", None)) and getattr(options, "fp8_recipe", "delayed") == "delayed"
 
 
 def blocking_features(model: Any) -> tuple[str, ...]:

@@ -263,3 +263,12 @@ def test_an_oversized_manifest_is_refused_and_its_checkpoint_is_not_reported_as_
         scanned(tmp_path)
     add(tmp_path, [2])
     assert [report.save.step for report in scanned(tmp_path, lists_all=True).reports] == [2]
+
+
+def test_only_checkpoints_from_outside_the_training_are_reported_as_ignored(tmp_path):
+    checkpoint = tmp_path / "iter_0000048"
+    checkpoint.mkdir()
+    (checkpoint / ".metadata").write_bytes(b"a pickle")
+    assert "iter_0000048 (not written by perdure)" in scanned(tmp_path).remark
+    (checkpoint / "perdure_origin.json").write_text("{}")
+    assert scanned(tmp_path).remark is None

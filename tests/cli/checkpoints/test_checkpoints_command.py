@@ -121,7 +121,9 @@ def test_a_checkpoint_of_plain_torch_is_listed_and_never_deleted(
     (foreign / ".metadata").write_bytes(b"only a verification opens this")
     assert "  yes, but not written by perdure  " in call(capsys, "--save", save)[1]
     assert call(capsys, "verify", "--save", save)[0] == 1
-    assert call(capsys, "prune", "--save", save, "--keep", 1, "--yes")[0] == 0
+    code, out, _ = call(capsys, "prune", "--save", save, "--keep", 1, "--yes")
+    assert code == 0
+    assert "has not written, 1 here; delete those by hand" in out
     assert "iter_0000005 was not written by perdure" in call(capsys, "prune", "--save", save, "--step", 5)[2]
     assert foreign.exists()
     assert "was not written by perdure" in call(capsys, "copy", "--save", save, "--step", 5, save / "out")[2]

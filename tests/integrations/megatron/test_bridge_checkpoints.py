@@ -99,6 +99,17 @@ def test_a_precision_that_keeps_bridges_writer_is_known_before_the_first_round(m
     assert with_consent in why if with_consent else not why
 
 
+@pytest.mark.parametrize(("recipe", "is_offered"), [("delayed", False), ("mxfp8", True)])
+def test_the_untested_writer_is_not_offered_for_delayed_scaling(monkeypatch, recipe, is_offered):
+    monkeypatch.setitem(sys.modules, "megatron.bridge.package_info", SimpleNamespace(__version__="0.8.0"))
+    model = SimpleNamespace(fp8=None, fp8_recipe="delayed")
+    precision = SimpleNamespace(fp8="hybrid", fp8_recipe=recipe)
+    config = SimpleNamespace(checkpoint=CheckpointConfig(), model=model, mixed_precision=precision)
+    why = bridge_checkpoints._objection_to_default(config, None)
+    assert "model.fp8 = hybrid" in why
+    assert ("--megatron-untested" in why) == is_offered
+
+
 def test_verify_integrity_checks_a_checkpoint_of_perdure_by_its_own_checksums(tmp_path, request):
     torch.distributed.init_process_group("gloo", store=torch.distributed.HashStore(), rank=0, world_size=1)
     request.addfinalizer(torch.distributed.destroy_process_group)

@@ -9,7 +9,13 @@ from perdure.checkpoint_io.format.marks import KEEP
 from perdure.checkpoint_io.format.names import MANIFEST, TRACKER, committed_name
 from perdure.integrations.megatron import commands
 from perdure.integrations.megatron.after_step import AfterStep
-from perdure.integrations.megatron.checkpoints.directory import RUN_CONFIG, SUPERSEDED, beyond_most_recent, steps_in
+from perdure.integrations.megatron.checkpoints.directory import (
+    RUN_CONFIG,
+    SUPERSEDED,
+    beyond_most_recent,
+    set_aside,
+    steps_in,
+)
 from perdure.integrations.megatron.checkpoints.megatron_writer.save_files import DurableSave, SaveFiles
 from perdure.integrations.megatron.checkpoints.megatron_writer.save_record import SaveRecord
 from perdure.integrations.megatron.checkpoints.native_format import UNCOMMITTED, unloadable_steps
@@ -115,3 +121,11 @@ def test_bridges_writer_spares_a_kept_checkpoint(tmp_path):
     files.commit(save, tmp_path, SaveRecord(), keep=0, spared=Spared())
     assert steps_in(tmp_path) == [8, 3]
     assert (tmp_path / SUPERSEDED / committed_name(8) / MANIFEST).exists()
+
+
+@pytest.mark.parametrize(("retain_interval", "count"), [(4, 2), (5, 1), (None, 1)])
+def test_a_milestone_that_is_set_aside_is_never_replaced(tmp_path, retain_interval, count):
+    for _ in range(2):
+        write(tmp_path, 8)
+        set_aside(tmp_path, 8, retain_interval)
+    assert len(list((tmp_path / SUPERSEDED).glob(f"*/{RUN_CONFIG}"))) == count

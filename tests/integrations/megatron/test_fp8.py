@@ -54,7 +54,9 @@ def test_standby_checkpoints_cover_a_kill_and_an_exception(pretrain, plain_state
     assert resumed_from(job) == [0, 4, 8]
     assert states(job) == plain_states(given)
     assert resume_results(job) == ["verified", "verified"]
-    assert logged(job, "at_risk")[0] == Mentions("model.fp8", "--megatron-untested")
+    at_risk = logged(job, "at_risk")[0]
+    assert at_risk == Mentions("model.fp8")
+    assert ("--megatron-untested" in at_risk) == (recipe != "delayed")
     assert lines(job, "no resume is possible") == []
 
 
@@ -108,6 +110,20 @@ def test_lora_continues_a_checkpoint_of_plain_bridge_and_then_keeps_the_scales(p
     assert resumed_from(job) == [0, 2, 4, 7]
     assert {key: states(job)[key] for key in expected} == expected
     assert expected[0, 9][0]["scales"] != expected[0, 3][0]["scales"]
+
+
+@release
+def test_ckpt_step_goes_back_and_spares_a_milestone(pretrain, tmp_path):
+    def train(**checkpoint):
+        given = fp8_options("delayed", train=SEVEN_STEPS, checkpoint={"save_interval": 2, **checkpoint})
+        return run(pretrain, given, nproc=1, save=save, most_recent_k=2, save_retain_interval=2)
+
+    save = tmp_path / "save"
+    train()
+    job = train(ckpt_step=4)
+    assert [path.name for path in (save / "superseded").iterdir()] == ["abandoned_0000006_1"]
+    assert {len(found) for found in states(job).values()} == {1}
+    assert lines(job, "not written by perdure") == []
 
 
 def test_delayed_scaling_never_gets_perdures_writer(pretrain, plain_states):

@@ -5,16 +5,20 @@ import os
 import pickle
 import sys
 from types import SimpleNamespace
+from unittest.mock import MagicMock
 
 import pytest
 import torch
 
+from perdure.checkpoint_io.format.names import TRACKER
 from perdure.integrations.megatron.checkpoints.fp8_pickles import (
     ALLOW_PICKLES,
     EXTRA_STATE,
     GATE,
     accepting_delayed_scaling,
 )
+from perdure.integrations.megatron.checkpoints.origin import Origin
+from perdure.integrations.megatron.checkpoints.resume.loading import CheckpointLoad
 
 SCALES = pickle.dumps({"scale_fwd": torch.ones(3), "extra_fp8_variables": {"num_gemms": 1}})
 
@@ -53,6 +57,26 @@ def test_only_a_resume_accepts_the_scales(accepts):
         assert accepts(SCALES)
         assert ALLOW_PICKLES not in os.environ
     assert not accepts(SCALES)
+
+
+@pytest.mark.filterwarnings("ignore:TypedStorage")
+@pytest.mark.parametrize(
+    ("source", "pretrained", "has_saved", "is_accepted"),
+    [
+        ("save", None, True, True),
+        ("save", "base", True, True),
+        ("save", "base", False, False),
+        ("base", None, True, False),
+    ],
+)
+def test_a_first_load_accepts_the_scales_only_from_save(accepts, tmp_path, source, pretrained, has_saved, is_accepted):
+    (save := tmp_path / "save").mkdir()
+    if has_saved:
+        (save / TRACKER).write_text("4")
+    framework = MagicMock()
+    framework.config.checkpoint = SimpleNamespace(save=save, load=tmp_path / source, pretrained_checkpoint=pretrained)
+    load = CheckpointLoad(MagicMock(), framework, Origin(), is_restart=False)
+    assert load.run_unsteered(lambda: accepts(SCALES)) == is_accepted
 
 
 def test_code_is_refused_even_inside_a_storage(accepts, tmp_path):

@@ -162,6 +162,20 @@ def test_an_abandoned_milestone_outlasts_its_replacement(tmp_path):
     assert [path.name for path in (tmp_path / SUPERSEDED).iterdir()] == ["abandoned_0000008_1"]
 
 
+@both_kinds
+def test_a_milestone_outlasts_a_return_with_ckpt_step(tmp_path, async_save):
+    train(tmp_path, 12)
+    (tmp_path / committed_name(8) / "first branch").touch()
+    with Megatron(
+        tmp_path, step=4, last_step=20, save_retain_interval=8, async_save=async_save
+    ).connected() as megatron:
+        megatron.saves.hooks.keep_most_recent(str(tmp_path), 2)
+        megatron.finish()
+    assert [path.name for path in (tmp_path / SUPERSEDED).iterdir()] == ["abandoned_0000008_1"]
+    assert [path.parent.name for path in tmp_path.rglob("first branch")] == ["abandoned_0000008_1"]
+    assert 8 in megatron.stored
+
+
 @pytest.mark.parametrize("options", [{"most_recent_k": 2}, {"save_retain_interval": 100}])
 def test_retention_spares_the_base_and_a_kept_checkpoint(tmp_path, options):
     with Megatron(tmp_path, **options).connected() as megatron:

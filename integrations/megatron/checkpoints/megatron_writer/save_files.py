@@ -15,8 +15,9 @@ from pathlib import Path
 from time import monotonic, sleep
 
 from .....checkpoint_io.format.marks import ABANDONED, KEEP
-from .....checkpoint_io.format.names import TRACKER, committed_name, data_name
+from .....checkpoint_io.format.names import DCP_METADATA, TRACKER, committed_name, data_name
 from .....checkpoint_io.storage.commits.tracker import read_tracker
+from .....protocol.checkpoints import is_milestone
 from .....protocol.divergence import Spared
 from .....worker_runtime import Round
 from .....worker_runtime.training.boundary.files import is_url
@@ -168,18 +169,27 @@ class SaveFiles:
         if checkpoint.exists() and tracked_step(root) == save.step:
             self._untrack(root, save.step)
         was_perdures = is_perdures(checkpoint)
-        is_left_behind = is_abandoned(checkpoint) or (self.unrecorded_base is not None and is_complete(checkpoint))
-        if is_left_behind and not is_kept(checkpoint):
+        if self._is_left_behind(save, checkpoint) and not is_kept(checkpoint):
             moved = set_aside_abandoned(checkpoint)
             self._round.log(f"moved the abandoned checkpoint of step {save.step} to {moved}")
         elif checkpoint.is_dir() and not retire(checkpoint):
-            self._round.log(f"moved the kept checkpoint of step {save.step} to {set_aside(root, save.step)}")
+            moved = set_aside(root, save.step, save.retain_interval)
+            self._round.log(f"moved the kept checkpoint of step {save.step} to {moved}")
         elif was_perdures:
             delete_checkpoints([checkpoint])
         for name in (*LAST_FILES, ABANDONED):
             (checkpoint / name).unlink(missing_ok=True)
         save.is_prepared = True
         checkpoint.mkdir(parents=True, exist_ok=True)  # if this failed in Megatron, the other ranks would not learn it
+
+    def _is_left_behind(self, save: DurableSave, checkpoint: Path) -> bool:
+        """Whether the directory of `save` holds a checkpoint of another branch that must outlast this save."""
+        if is_abandoned(checkpoint):
+            return True
+        if save.is_for_resume and is_milestone(save.step, save.retain_interval):
+            # `ckpt_step` marks nothing as abandoned. An older Megatron-LM by itself writes none of `LAST_FILES`.
+            return is_complete(checkpoint) or (checkpoint / DCP_METADATA).exists()
+        return self.unrecorded_base is not None and is_complete(checkpoint)
 
     def _untrack(self, root: Path, step: int) -> None:
         """Point the tracker files away from a checkpoint that is about to be overwritten, as after a rollback."""

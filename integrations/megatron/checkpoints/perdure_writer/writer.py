@@ -204,7 +204,8 @@ class PerdureWriter:
         if kept := [each for each in later if each <= tracked]:  # the next round's first load may need them
             return f"this round starts at step {step}, and only {name} can replace its checkpoint of step {kept[0]}"
         for each in later:
-            self._round.log(f"moved {name}'s unused checkpoint of step {each} to {set_aside(root, each)}")
+            moved = set_aside(root, each, retain_interval_of(self._round, self._config))
+            self._round.log(f"moved {name}'s unused checkpoint of step {each} to {moved}")
         return None
 
     def _mark_updates(self, optimizer: Any, source: MegatronState) -> None:

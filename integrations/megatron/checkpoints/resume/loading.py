@@ -22,6 +22,7 @@ from .....checkpoint_io.restore.locate import RestoreError
 from .....checkpoint_io.saving.standby import lacks_room
 from .....protocol.errors import permanent
 from .....protocol.host.notes import described
+from .....protocol.host.paths import is_same_directory
 from .....protocol.host.slurm import runs_in_turn
 from .....protocol.optional.switches import STANDBYS
 from .....protocol.patching.patches import Patches
@@ -31,7 +32,7 @@ from .....worker_runtime.training.job_requests import ScriptRefused, report_chec
 from .....worker_runtime.training.runtime_notes import Experiment, is_device_failure, is_peer_error
 from ...settings import warn_once
 from ..collectives import CannotResume, first_of_any_rank, from_rank_zero, gathered, refuse_resume
-from ..directory import LOAD_FAILED, save_roots, tracked_step
+from ..directory import LOAD_FAILED, has_trackers, save_roots, tracked_step
 from ..fp8_pickles import accepting_delayed_scaling
 from ..framework import Framework
 from ..origin import FULL_LOAD, ORIGIN, Origin, ResumeCandidate, is_evaluation
@@ -288,6 +289,20 @@ class CheckpointLoad:
         if chosen.origin is None or not chosen.origin.is_packed:
             return self._load(chosen, load, model, scheduler)
         return self._with_fallback(partial(self._load, chosen, load, model, scheduler), chosen.origin)
+
+    def run_unsteered(self, load: Callable[[], Any]) -> Any:
+        """Call `load`, which loads what the user's options name, such as `ckpt_step`, and return its result."""
+        if not self._names_own_save():
+            return load()
+        with accepting_delayed_scaling():
+            return load()
+
+    def _names_own_save(self) -> bool:
+        checkpoint = self._config.checkpoint
+        if not is_same_directory(checkpoint.load, checkpoint.save):
+            return False
+        # Megatron turns to `pretrained_checkpoint` if `load` has no checkpoint.
+        return not checkpoint.pretrained_checkpoint or has_trackers(Path(str(checkpoint.save)))
 
     def _with_fallback(self, load: Callable[[], Any], saved: Origin) -> Any:
         """Turn an error in the load of a packed state into RestoreError, so that the next round does without it."""
