@@ -368,13 +368,15 @@ class MegatronLM(Framework):
 
     def _load(self, checkpoints: RoundCheckpoints, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         # While Megatron-LM builds the model, it may load a teacher or the base weights of adapters.
-        has_optimizer = argument(original, "optimizer", args, kwargs) is not None
         has_other_source = "load_dir" in kwargs or kwargs.get("load_arg", "load") != "load"
-        is_resume = has_optimizer or kwargs.get("checkpointing_context") is not None
-        if has_other_source or not is_resume:
+        if has_other_source:
             return original(*args, **kwargs)
         if not checkpoints.load.is_pending:
             return checkpoints.load.run_unsteered(partial(original, *args, **kwargs))
+        has_optimizer = argument(original, "optimizer", args, kwargs) is not None
+        is_resume = has_optimizer or kwargs.get("checkpointing_context") is not None
+        if not is_resume:
+            return original(*args, **kwargs)
         model = argument(original, "ddp_model", args, kwargs)
         scheduler = argument(original, "opt_param_scheduler", args, kwargs)
         with timed_restore(), Patches() as patches:
