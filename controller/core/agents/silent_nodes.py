@@ -271,9 +271,9 @@ def _end(job: JobState) -> None:
 def excuses(job: JobState, blame: RootCause) -> bool:
     """Return whether the restart is free, because an outage that is over explains the round's failure."""
     silence = job.silence
-    ended_at_age_s = silence.ended_at_age_s
+    has_just_ended = silence.has_just_ended(job.age_s)
     silence.ended_at_age_s = None
-    if ended_at_age_s is None or job.age_s - ended_at_age_s > SILENT_NODES_WAIT_S:
+    if not has_just_ended:
         return False
     reports = (blame.cause, *blame.companions)
     if any(report.strength is Strength.CULPRIT and report.fault.kind not in _LOST for report in reports):

@@ -2,6 +2,7 @@
 
 from dataclasses import dataclass, field
 
+from ....protocol.faults import SILENT_NODES_WAIT_S
 from .progress import Progress
 from .roster import AgentRecord
 
@@ -45,3 +46,7 @@ class SilentNodes:
     excused_since: Progress | None = None
     excused_count: int = 0
     """How many failed rounds were excused without progress since `excused_since`."""
+
+    def has_just_ended(self, age_s: float) -> bool:
+        """Whether an outage that is over may explain a failed round, at the job's age of `age_s`."""
+        return self.ended_at_age_s is not None and age_s - self.ended_at_age_s <= SILENT_NODES_WAIT_S

@@ -6,7 +6,7 @@ Rules:
 2. A slot with a broken GPU, or on a node whose `node_health_command` has failed, stays empty for the rest of the job.
    Its rank first leaves the round in the usual way, because it may have a checkpoint to write.
    A GPU that only needs service keeps its rank if that would go to a worse hot spare, until it has an error of CUDA.
-   So does one on which the ranks have already trained on, if the job would end without it.
+   So does one without which the job would end, if the ranks have trained on with it or silent nodes explain the fault.
 3. A doubt excludes nothing. Until the next check, the next round prefers other slots if there are enough.
    A broken GPU that a slot is only guessed to use is a doubt too, until the slot's rank fails with an error of CUDA:
    a process cannot report a GPU on which it gets no context.
@@ -91,7 +91,10 @@ def _keeps_rank(job: JobState, records: list[SlotRecord], finding: HealthFinding
         return not spares.can_replace(job, slots, Reason.FAILING_GPU, coming=True)
     # A minute's silence of other nodes once ended a job, for a GPU that it had been training on.
     has_stayed = any(record in job.preventive.explained for record in records)
-    return has_stayed and not spares.can_replace(job, slots, Reason.BROKEN_GPU, coming=True, size=sizing.smallest(job))
+    has_other_cause = job.silence.wait is not None or job.silence.has_just_ended(job.age_s)
+    if not has_stayed and not has_other_cause:
+        return False
+    return not spares.can_replace(job, slots, Reason.BROKEN_GPU, coming=True, size=sizing.smallest(job))
 
 
 def _without_exclusions_by_command(report: NodeHealth) -> NodeHealth:

@@ -7,6 +7,7 @@ from perdure.controller.core.state.events import AbortIgnored, LinkLost, NodesDo
 from perdure.controller.core.state.phase import JobPhase
 from perdure.controller.history.waits import waiting_for
 from perdure.protocol.exit_codes import ExitCode
+from perdure.protocol.reports.node_health import Damage, HealthFinding, Problem
 
 from ..harness_with_saves import LOCAL
 from .outages import cut, running_job
@@ -58,6 +59,23 @@ def test_a_failed_round_keeps_its_nodes_its_local_checkpoint_and_the_budgets():
         assert (core.seats, core.resumed) == (seats, (step, "local"))
     assert (core.state.budget.restarts, core.state.budget.rank_faults) == (0, 0)
     assert not any(core.order(agent).kill for agent in core.nodes)
+
+
+@pytest.mark.parametrize("agent", ["n0", "n1"], ids=["during the silence", "after it"])
+@pytest.mark.parametrize(("damage", "phase"), [(Damage.NONE, JobPhase.RUNNING), (Damage.FATAL, JobPhase.STOPPING)])
+def test_an_outage_ends_no_job_for_a_gpu_that_only_needs_service(agent, damage, phase):
+    core = running_job(nodes=3)
+    finding = HealthFinding(Problem.BROKEN_GPU, "GPU 0 needs a reset", 0, damage)
+    lose_connection(core)
+    cut(core, "n1", "n2")
+    if agent == "n0":
+        core.checked(agent, finding)
+    core.attach("n1", "n2")
+    if agent == "n1":
+        core.checked(agent, finding)
+    core.settle()
+    assert core.phase is phase
+    assert len(core.state.nodes_to_avoid()) == 1
 
 
 def test_outages_that_allow_no_progress_count_in_the_end():

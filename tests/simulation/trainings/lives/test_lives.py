@@ -212,6 +212,19 @@ def test_an_outage_costs_no_node(kind: str, lasts_s: float, restarts: int) -> No
     assert life.scheduler.excluded == []
 
 
+@pytest.mark.parametrize("position", [3, 9], ids=["on a silent node", "on another"])
+def test_a_brief_silence_costs_no_requeue_if_a_gpu_asks_for_a_reset_meanwhile(position: int) -> None:
+    spare, silence, gpu = (
+        draw(kind, Random(0)) for kind in ("lost node", "several nodes go silent", "a GPU asks for a reset")
+    )
+    spare.position = SPARE
+    silence.position = 2
+    silence.lasts_s = 280.0
+    gpu.position = position
+    life = Life(0, 0.05, [(600.0, spare), (1800.0, silence), (1806.0, gpu)]).run()
+    assert life.attempt_count == 1
+
+
 @pytest.mark.parametrize("lead_s", [20.0, 100.0])
 def test_nodes_that_are_silent_together_at_the_time_limit_are_not_excluded(lead_s: float) -> None:
     incident = draw("several nodes go silent", Random(0))
