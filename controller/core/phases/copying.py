@@ -11,7 +11,8 @@ Rules:
    over a shard that a node cannot copy. `save_timeout` limits the time without progress.
 3. While the job trains, the ranks' own writes come first, because both need the same space and bandwidth. A copy that
    `save` has refused is repeated after a pause. After a failed commit, the copy keeps the shards that are there, adds
-   any others, and commits again. A framework that writes `save` itself also repeats its own saves.
+   any others, and commits again. If the nodes lack that checkpoint, it only commits. A framework that writes `save`
+   itself also repeats its own saves.
 4. An ending job first lets its writer processes finish, also those of dead ranks. The agents then stop their ranks, and
    stay until no newer step is left to copy, `save` has refused a copy, or the deadline of a stop has passed. A second
    signal ends that wait.
@@ -27,7 +28,7 @@ from ....protocol.log_events.checkpoints import CatchUpEvent, FinalCopyEvent
 from ....protocol.progress import is_log_due
 from ..agents import links
 from ..policies.stops import stop_deadline
-from ..saves import last_step, orders, retention
+from ..saves import last_step, ledger, orders, retention
 from ..saves.after_fault import write_policy
 from ..saves.resume import resume_wait
 from ..saves.safety import Loss, safe_step
@@ -59,7 +60,7 @@ def is_needed(job: JobState) -> bool:
     """Whether the rule may have anything to do."""
     if job.phase is JobPhase.STOPPING:
         return job.copy.phase is not CopyPhase.OVER
-    return job.saves.last_local is not None and job.settings.save is not None and job.phase is not JobPhase.ENDED
+    return job.settings.save is not None and job.phase is not JobPhase.ENDED
 
 
 def advance(job: JobState) -> bool:
@@ -78,7 +79,12 @@ def advance(job: JobState) -> bool:
     if job.is_pending(Timer.COPY) or not _has_news(job):
         return False
     record = _due_checkpoint(job)
-    return record is not None and _begin(job, record)
+    if record is None:
+        return False
+    if not copy.pause_s and not record.local_is_good(job.daemons.remaining):  # the same commit has only just failed
+        _pause(job)
+        return False
+    return _begin(job, record)
 
 
 def _has_news(job: JobState) -> bool:
@@ -241,6 +247,8 @@ def _begin(job: JobState, record: CheckpointRecord) -> bool:
     copy.failed_on = set()
     _restart_clock(job)
     text = f"copying step {record.step} from the local tier to {job.settings.save}"
+    if not record.local_is_good(job.daemons.remaining):
+        text = f"repeating the commit of step {record.step} in {job.settings.save}"
     why = " before the job ends" if copy.is_final else ", which lacks a checkpoint that is due"
     _log(job, record, text + why)
     job.touch_all()
@@ -272,7 +280,11 @@ def _supervise(job: JobState) -> bool:
     if copy.failure is not None:
         return _end(job, record)
     if copy.phase is CopyPhase.PREPARING and not record.local_is_good(job.daemons.remaining):
-        return _end(job, record)
+        if not record.lacks_only_commit:
+            return _end(job, record)
+        copy.phase = CopyPhase.COMMITTING
+        ledger.commit_again(job, record)
+        return True
     if copy.phase is CopyPhase.PREPARING and not retention.is_being_deleted(job, record.save, Tier.DURABLE):
         _order_all(job, record)
         return True
@@ -323,6 +335,11 @@ def _end(job: JobState, record: CheckpointRecord) -> bool:
         retention.drop(job, record, Tier.DURABLE)
     if copy.phase is CopyPhase.COMMITTING and record.durable.state is TierState.COMMIT_FAILED:
         copy.fail("its commit has failed")
+    has_shards = record.local_is_good(job.daemons.remaining)
+    # Lost shards say nothing about `save`, and a failure during a failover may be long past.
+    has_reached_save = has_shards or copy.phase is CopyPhase.COMMITTING
+    is_refused = copy.failure is not None and has_reached_save and not copy.has_outlasted_controller
+    copy.has_failed_without_shards = is_refused and not has_shards
     copy.phase = CopyPhase.IDLE
     copy.orders = {}
     copy.reviewed = ()
@@ -333,15 +350,17 @@ def _end(job: JobState, record: CheckpointRecord) -> bool:
         return True
     if not copy.is_final:
         _log(job, record, f"could not copy step {record.step} to save: {copy.failure}; trying again", level="warning")
-    # Lost shards say nothing about `save`, and a failure during a failover may be long past.
-    if copy.has_outlasted_controller or not record.local_is_good(job.daemons.remaining):
-        return True
-    if copy.is_final:
+    if is_refused and copy.is_final and has_shards:
         copy.refusal = copy.failure
-    elif not job.awaits_reconnection:  # nor does a timeout while no agent is reachable
-        copy.pause_s = min(max(2 * copy.pause_s, FIRST_PAUSE_S), LONGEST_PAUSE_S)
-        job.arm(Timer.COPY, copy.pause_s)
+    elif is_refused and not copy.is_final and not job.awaits_reconnection:  # an absent agent may cause a timeout
+        _pause(job)
     return True
+
+
+def _pause(job: JobState) -> None:
+    copy = job.copy
+    copy.pause_s = min(max(2 * copy.pause_s, FIRST_PAUSE_S), LONGEST_PAUSE_S)
+    job.arm(Timer.COPY, copy.pause_s)
 
 
 def _deadline(job: JobState) -> tuple[float, str]:

@@ -562,6 +562,7 @@ def _commit_if_wanted(job: JobState, record: CheckpointRecord, agent: AgentRecor
     kept.note_commit_order(job, record)
     marked = kept.marks_to_check(job)
     order = CommitOrder(record.save, record.world_size, record.digest, keeps=record.is_kept, kept=marked)
+    order = replace(order, failures=record.commit_failures)
     replaced = _committed_among(rivals)
     if replaced is not None:
         _log_if_last_of_function(job, record, replaced)
@@ -585,6 +586,12 @@ def review_queued(job: JobState) -> None:
     for record in list(job.saves.records.values()):
         if record.durable.state is TierState.QUEUED:
             _commit_if_wanted(job, record, None)
+
+
+def commit_again(job: JobState, record: CheckpointRecord) -> None:
+    """Repeat a failed commit, with the shards that the durable tier already has."""
+    record.durable.move_to(TierState.COMPLETE)
+    _commit_if_wanted(job, record, None)
 
 
 def _committed_among(records: list[CheckpointRecord]) -> CheckpointRecord | None:
@@ -813,10 +820,11 @@ def _commit_failed(job: JobState, report: SaveReport, agent: AgentRecord, *, fro
 def _abandon_commit(job: JobState, save: SaveId, agent: AgentRecord, failure: str) -> None:
     outcomes.note_failed(job, save, failure)
     node_failures.note_failed_commit(job, save, job.settings.save)
-    text = f"{failure}; giving up: the shards are kept, but the job will not resume from them"
+    text = f"{failure}; giving up: the shards are kept, but no round resumes from them until they are committed"
     job.log(CommitFailedEvent(text, level="error", host=agent.host, step=save.step))
     record = job.saves.records.get(save)
     if record is not None and not record.durable.dropped:
         record.durable.move_to(TierState.COMMIT_FAILED)
+        record.commit_failures += 1
         kept.note_failed_commit(job, record)
     _retry_queued(job, save.step, agent)

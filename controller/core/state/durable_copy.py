@@ -46,6 +46,8 @@ class DurableCopy(msgspec.Struct):
     """The copy's duration when its progress was last logged."""
     failure: str | None = None
     """Why the latest copy has failed."""
+    has_failed_without_shards: bool = False
+    """Whether the latest copy had no local shards, so that it only repeated a commit, and has failed."""
     pause_s: float = 0.0
     """The latest pause after a failed copy; 0 once a copy has succeeded."""
     listing_began: float | None = None

@@ -54,7 +54,7 @@ class TierState(str, Enum):
     """An agent has been ordered to give the checkpoint its final name."""
     COMMITTED = "committed"
     COMMIT_FAILED = "commit_failed"
-    """No agent could commit the checkpoint. Its shards remain, and a copy may complete it again."""
+    """No agent could commit the checkpoint. Its shards remain, and `phases/copying.py` tries again."""
     REPLACED = "replaced"
     """Another checkpoint of the same step has taken over the final name."""
     ABANDONED = "abandoned"
@@ -218,6 +218,8 @@ class CheckpointRecord:
     local: OnTier = field(default_factory=OnTier)
     digest: bytes = b""
     """The combined digest of all sidecars on the durable tier, once all are written."""
+    commit_failures: int = 0
+    """How often the job has given up its commit."""
     is_from_store: bool = False
     """Whether a part of `digest` comes from a scan of an object store, and so does not prove who wrote the shards."""
     set_aside: bool = False
@@ -296,6 +298,11 @@ class CheckpointRecord:
     def is_committed(self) -> bool:
         """Whether the checkpoint has its final name on the durable tier."""
         return self.durable.state in _NAMED
+
+    @property
+    def lacks_only_commit(self) -> bool:
+        """Whether its commit has failed, and none of its shards on the durable tier is known to be unusable."""
+        return self.durable.state is TierState.COMMIT_FAILED and self.durable.sound and not self.durable.bad_shards
 
     @property
     def durable_is_good(self) -> bool:

@@ -1,8 +1,8 @@
 """Chooses the local checkpoint that the job copies to `save`. See `phases/copying.py` for the copy itself.
 
 That is the newest one that is trusted and has all its shards on the job's remaining nodes, if `save` has nothing as
-new. A checkpoint is not trusted if it is quarantined or rolled back, if it may hold wrong results, or if the loss had
-diverged by its step.
+new. After a failed commit, the shards in `save` itself suffice. A checkpoint is not trusted if it is quarantined or
+rolled back, if it may hold wrong results, or if the loss had diverged by its step.
 """
 
 from ...state.job_state import JobState
@@ -13,7 +13,12 @@ from ..trust import divergence, trust
 
 def choose(job: JobState) -> CheckpointRecord | None:
     """Return the checkpoint to copy, or None."""
-    return next((record for record in candidates(job) if record.local_is_good(job.daemons.remaining)), None)
+    wanted = candidates(job)
+    local = next((record for record in wanted if record.local_is_good(job.daemons.remaining)), None)
+    # That commit may never succeed, so it must hold up neither an older checkpoint nor the job's end.
+    if job.copy.has_failed_without_shards and (local is not None or job.copy.is_final):
+        return local
+    return next((record for record in wanted if record is local or record.lacks_only_commit), None)
 
 
 def candidates(job: JobState) -> list[CheckpointRecord]:
@@ -27,11 +32,12 @@ def candidates(job: JobState) -> list[CheckpointRecord]:
 
 
 def newer_than_save(job: JobState) -> list[CheckpointRecord]:
-    """Return the local checkpoints that are ahead of `save` and of its pending commits, the newest first."""
+    """Return the local or uncommitted checkpoints that are ahead of `save` and its pending commits, newest first."""
     newer: list[CheckpointRecord] = []
     for function in range(job.round_function, -1, -1):
         stored_step = written_step(job, function)
-        newer += [each for each in safety.on_branch(job, function) if each.step > stored_step and each.local.sound]
+        ahead = (each for each in safety.on_branch(job, function) if each.step > stored_step)
+        newer += [each for each in ahead if each.local.sound or each.lacks_only_commit]
         if stored_step >= 0:
             break
     return newer

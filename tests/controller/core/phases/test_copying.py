@@ -125,6 +125,60 @@ def test_a_late_success_of_a_failed_commit_ends_the_copy():
     assert (job.state.copy.is_active, safe_step(job.state, Loss.JOB)) == (False, 20)
 
 
+def only_in_save(job):
+    """Let the commit of step 20 fail, which the local tier lacks."""
+    job.written(20, DURABLE)
+    return refuse_commit(job)
+
+
+def commit(job):
+    (order,) = job.orders("n0").commit
+    job.report_saves("n0", job.save_report(order.save, SaveEvent.COMMITTED, DURABLE))
+
+
+def test_a_failed_commit_is_repeated_without_a_local_tier():
+    job = SavingHarness((1, 1), replace(BOTH, non_persistent_local_ckpt_dir=None)).open()
+    job.written(20, DURABLE)
+    for pause_s in (10.0, 20.0):
+        refuse_commit(job).do(Tick(), pause_s - 1)
+        assert not job.orders("n0").commit
+        job.do(Tick(), 1.0)
+    commit(job)
+    assert (safe_step(job.state, Loss.JOB), job.state.copy.is_active) == (20, False)
+
+
+@pytest.mark.parametrize("is_repaired", [True, False])
+def test_an_ending_job_repeats_a_failed_commit_once(is_repaired):
+    job = SavingHarness((2,), replace(BOTH, non_persistent_local_ckpt_dir=None)).open()
+    job.written(20, DURABLE)
+    first = job.orders("n0").commit
+    refuse_commit(job).stop()
+    job.fault("n0/0")
+    job.settle()
+    assert job.orders("n0").commit not in (first, ()), "a daemon ignores an order that it has answered"
+    if is_repaired:
+        commit(job)
+    else:
+        refuse_commit(job)
+    assert finish(job).safe_step == (20 if is_repaired else -1)
+
+
+def test_a_commit_that_keeps_failing_lets_an_older_local_checkpoint_go_first():
+    job = only_in_save(trained())
+    job.do(Tick(), 10.0)
+    refuse_commit(job).do(Tick(), 20.0)
+    assert store(job).save.step == 18
+    job.do(Tick(), 10.0)
+    commit(job)
+    assert safe_step(job.state, Loss.JOB) == 20
+
+
+def test_a_refused_commit_does_not_end_the_final_copy_of_an_older_step():
+    job = refuse_commit(fail(only_in_save(trained())))
+    assert store(job).save.step == 18
+    assert finish(refuse_commit(job)).safe_step == 18
+
+
 def test_a_step_is_due_from_the_first_report_of_its_progress():
     job = trained(is_for_save=False)
     job.only_local(25)
