@@ -13,6 +13,7 @@ The error of a bad path appears at either of its ends, so the node that reports 
    The sit-out goes on if another component fails on other ranks.
 6. Otherwise a requeue avoids at most AVOIDED_LIMIT suspects that have recurred, which covers both ends of one path.
 7. A round that fails on many nodes tests no suspect. So an outage suspends the sit-outs, and they go on after it.
+8. A node that keeps having an error of its own when all others have recovered is the only suspect.
 
 A node whose own port has failed (`bad_ports.py`) takes the place of all suspects.
 
@@ -79,6 +80,8 @@ def note_reports(job: JobState, blame: RootCause) -> None:
         _end_sit_out(job)
     _note_stand_ins(job, evidence, reports)
     _count_mentions(job, evidence, reports)
+    if _has_outlasted_outage(job, blame):
+        evidence = streak.evidence[streak.component] = _without_outage(job, evidence)
     reporters = {node for node, suspect in evidence.suspects.items() if suspect.has_reported}
     limit = PATH_REPORTERS_LIMIT if streak.component is Component.NETWORK else AVOIDED_LIMIT
     are_all_reporting = (reporters | evidence.stand_ins).issuperset(job.round.ranks_on)
@@ -180,6 +183,36 @@ def _count_mentions(job: JobState, evidence: Evidence, reports: dict[str, FaultR
         if node in reports:
             suspect.has_reported = True
     evidence.suspect_ranks.update(rank for rank, record in job.round.assignments.items() if record.node in mentions)
+
+
+def _has_outlasted_outage(job: JobState, blame: RootCause) -> bool:
+    """Whether many nodes have had the failure, but only one and the same in the latest rounds.
+
+    An outage of IMEX once hid a node without a fabric manager, which then failed all remaining restarts.
+    """
+    streak = job.budget.infrastructure
+    if streak.component is Component.NETWORK:
+        return False
+    if streak.component is Component.FILE_SERVER and not blame.companions:
+        return False  # the outage may go on, because one rank often opens a file before all others
+    evidence = streak.latest
+    latest = evidence.recent[-SAME_FAILURE_LIMIT:]
+    is_one_node = len(latest[0]) == 1 and latest == [latest[0]] * SAME_FAILURE_LIMIT
+    return is_one_node and len(evidence.suspects) > AVOIDED_LIMIT
+
+
+def _without_outage(job: JobState, evidence: Evidence) -> Evidence:
+    """Return the evidence of the rounds in which one node has failed alone."""
+    rounds = SAME_FAILURE_LIMIT
+    (node,) = evidence.recent[-1]
+    return Evidence(
+        rounds=rounds,
+        reports=rounds,
+        suspects={node: Suspect(mentions=rounds, rounds=rounds, has_reported=True)},
+        rounds_without_new_suspect=rounds - 1,
+        recent=evidence.recent[-rounds:],
+        suspect_ranks=set(suspect_nodes.ranks_of(job, job.roster.slots_on(node))),
+    )
 
 
 def _has_outlived_exclusion(job: JobState, cause: Fault) -> bool:

@@ -8,6 +8,7 @@
    confirms it. It is refuted if the failure follows the ranks to another node, in this attempt or after a requeue.
    Until the job makes progress, that failure then makes no further node suspect. For an error of the script's own,
    the exclusion is only a trial: no requeue avoids the node unless the training has advanced without it.
+   An outage ends the experiment without a result: the node is cleared, but may become suspect again.
 4. A slot that always fails first is suspect even if other nodes fail similarly. A job of one node has only this rule.
 """
 
@@ -21,7 +22,14 @@ from ...state.blame import RootCause, symptom_of
 from ...state.doubts import Reason
 from ...state.job_state import JobState
 from ...state.roster import SlotRecord
-from ...state.script_errors import is_bug, is_own_error, lacks_memory, may_come_from_node
+from ...state.script_errors import (
+    is_bug,
+    is_file_server_error,
+    is_gpu_setup_error,
+    is_own_error,
+    lacks_memory,
+    may_come_from_node,
+)
 from ...state.suspect_nodes import Exclusion, NodeStreak
 from ..placement import spares
 
@@ -53,9 +61,18 @@ def note_failure(job: JobState, blame: RootCause) -> None:
         return
     job.budget.node_streak.node = None
     cleared = clear_excluded(job, symptom)
+    if _may_be_outage(job, blame):
+        job.retries.exclusions = [each for each in job.retries.exclusions if each.symptom != symptom]
     # An error in the code needs no further retries on the hot spare.
     if _repeats_last_failure(job) and is_bug(blame.cause.fault, repeated=True):
         job.budget.streak.count += sum(exclusion.failures for exclusion in cleared)
+
+
+def _may_be_outage(job: JobState, blame: RootCause) -> bool:
+    """Whether the GPUs' set-up or a file server has failed on more than two nodes at once."""
+    cause = blame.cause.fault
+    nodes = {job.round.assignments[rank].node for rank in blame.ranks_like_cause()}
+    return len(nodes) > 2 and (is_gpu_setup_error(cause) or is_file_server_error(cause))
 
 
 def open_exclusions(job: JobState, symptom: str) -> list[Exclusion]:

@@ -256,6 +256,38 @@ def test_an_outage_of_another_component_does_not_clear_the_node_that_sits_out(fa
     assert excluded(core) == set()
 
 
+@pytest.mark.parametrize("fault", [FABRIC_MANAGER, STALE])
+@pytest.mark.parametrize(("spares", "phase"), [(1, JobPhase.RUNNING), (0, JobPhase.STOPPING)])
+def test_a_node_that_keeps_failing_alone_after_an_outage_is_left(fault, spares, phase):
+    core = Cluster(spares=spares)
+    core.fail_while(outage(core, fault, 2 * ROUND_S))
+    while core.phase is JobPhase.RUNNING and "n3" in core.world:
+        core.fault("n3/1", **fault)
+        core.fail_round({"n3": fault})
+    assert (core.phase, excluded(core)) == (phase, {"n3"})
+
+
+@pytest.mark.parametrize("agent", ["n0", "n7"])
+def test_an_outage_of_files_is_still_waited_for_once_a_single_rank_meets_it_first(agent):
+    core = Cluster(spares=0)
+    core.fail_round(dict.fromkeys(core.world, STALE))
+    core.fail_while(on_node(core, agent, STALE))
+    assert (core.ending[0], excluded(core)) == (ExitCode.REQUEUE, set())
+    assert core.now > OUTAGE_WINDOW_S
+
+
+@pytest.mark.parametrize("fault", [FABRIC_MANAGER, STALE])
+def test_a_node_that_an_outage_has_cleared_can_become_suspect_again(fault):
+    core = Cluster()
+    core.fail_while(on_node(core, "n3", fault))
+    assert excluded(core) == {"n3"}
+    core.fail_while(outage(core, fault))
+    assert (core.ending[0], excluded(core)) == (ExitCode.REQUEUE, set())
+    core = core.requeued(spares=0)
+    core.fail_while(on_node(core, "n3", fault))
+    assert (core.ending[0], excluded(core)) == (ExitCode.REQUEUE, {"n3"})
+
+
 def test_a_suspect_that_fails_again_in_the_place_of_an_excluded_node_is_still_avoided():
     core = Cluster(num_in_job_restarts=6)
     core.fail_while(lambda: on_node(core, "n3", NETWORK)() or on_node(core, "n5", NO_MOUNT)())
