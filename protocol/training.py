@@ -140,7 +140,7 @@ class TrainingRecord(msgspec.Struct, frozen=True, omit_defaults=True):
         home_age: Only on a node that also stores the record in the home: the greatest `age` that it has stored there.
         disowned: The latest attempts that may have saved to another directory of the same path as the home.
         repeating: The latest attempts whose lower steps are no sign of a rollback. An earlier attempt's checkpoint was
-            out of their reach, or they have lifted its quarantine.
+            out of their reach, or they have quarantined it to try an older one.
     """
 
     id: int

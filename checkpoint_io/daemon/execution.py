@@ -25,7 +25,7 @@ from ...protocol.checkpoints import (
 from ...protocol.host.files import remove_file
 from ...protocol.host.notes import Warn
 from ...protocol.messages.agent_daemon import AnOrder, Begin, failures
-from ..directory.catalog import committed_directory, saving_directory
+from ..directory.catalog import committed_directory, saving_directory, update_tracker
 from ..directory.commit import commit, mark_certified, mark_extra, mark_to_keep, unmark_extra
 from ..directory.prune import prune
 from ..fetch.shard_copy import fetch_shard
@@ -36,7 +36,6 @@ from ..format.names import committed_name, local_name, local_save
 from ..format.shards import read_sidecar, save_id_in
 from ..storage.commits.rename.delete import delete_unwanted
 from ..storage.commits.stores import checkpoint_store
-from ..storage.commits.tracker import point_tracker
 from ..storage.interface import Guard, unguarded
 from ..storage.location import Location, location_of, storage
 from .shard_copy import copy_shard
@@ -168,7 +167,7 @@ def _mark_instead(root: Location, directory: Location, warn: Warn, guard: Guard)
     """Keep later jobs from resuming from a kept checkpoint that this job has discarded."""
     guard()
     mark_bad(directory, "its job has discarded it, and it stays only because it is kept")
-    point_tracker(checkpoint_store(root), guard=guard)
+    update_tracker(root, guard=guard)
     warn(f"{directory} is marked as bad instead of being deleted, because it is kept")
 
 

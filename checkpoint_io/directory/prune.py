@@ -16,9 +16,10 @@ from ..format.keep_mark import CheckpointKept
 from ..format.names import local_name
 from ..storage.commits.rename.delete import finish_deletions
 from ..storage.commits.stores import checkpoint_store
-from ..storage.commits.tracker import point_tracker, read_tracker, untrack_only_checkpoint
+from ..storage.commits.tracker import read_tracker, untrack_only_checkpoint
 from ..storage.interface import Guard, unguarded
 from ..storage.location import Location
+from .catalog import update_tracker
 
 
 def prune(
@@ -42,12 +43,12 @@ def prune(
         deletion = store.delete(save, guard)
     except CheckpointKept:
         if is_untracked:
-            point_tracker(store, guard=guard)
+            update_tracker(root, guard=guard)
         raise
     try:
         # Another checkpoint may have been committed while the tracker files were removed.
         if is_untracked or (deletion.may_be_tracked and read_tracker(root) == save.step):
-            point_tracker(store, guard=guard)
+            update_tracker(root, guard=guard)
     except OSError as error:
         warn(f"the tracker in {root} may still name step {save.step}, which is deleted: {error}")
     return deletion.problems

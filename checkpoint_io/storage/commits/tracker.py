@@ -1,5 +1,6 @@
 """The tracker file, `latest_checkpointed_iteration.txt`, in which Megatron looks up the newest usable checkpoint."""
 
+from collections.abc import Container
 from contextlib import suppress
 
 from ....protocol.checkpoints import SaveId, abandoned_by_rollback
@@ -28,10 +29,13 @@ def read_tracker(root: Location) -> int | None:
     return int(text)
 
 
-def point_tracker(store: CheckpointStore, *, good: SaveId | None = None, guard: Guard = unguarded) -> None:
+def point_tracker(
+    store: CheckpointStore, *, good: SaveId | None = None, repeating: Container[int] = (), guard: Guard = unguarded
+) -> None:
     """Point `latest_checkpointed_iteration.txt` at the newest usable checkpoint. Raises OSError.
 
     good: a committed checkpoint that has just been verified, and is not read again.
+    repeating: `TrainingRecord.repeating`.
 
     Other processes may update the file concurrently, so it is checked again after each write. If a process is killed in
     between, the file may name an older usable checkpoint until the next call.
@@ -39,7 +43,7 @@ def point_tracker(store: CheckpointStore, *, good: SaveId | None = None, guard: 
     root = store.root
     for _ in range(_WRITES):
         tracked = read_tracker(root)
-        newest = newest_usable_step(store, good=good, tracked=tracked)
+        newest = newest_usable_step(store, good=good, tracked=tracked, repeating=repeating)
         if newest is None:
             return
         has_copied = copy_train_state(root, newest, guard)
@@ -80,7 +84,9 @@ def copy_train_state(root: Location, step: int, guard: Guard = unguarded) -> boo
     return True
 
 
-def newest_usable_step(store: CheckpointStore, *, good: SaveId | None = None, tracked: int | None = None) -> int | None:
+def newest_usable_step(
+    store: CheckpointStore, *, good: SaveId | None = None, tracked: int | None = None, repeating: Container[int] = ()
+) -> int | None:
     """Return the highest usable committed step, passing over checkpoints that a later job has rolled back from.
 
     One with the mark RESUME_ONLY counts only if the branch has no other. Checkpoints of `dcp.save` count. Only as many
@@ -88,6 +94,7 @@ def newest_usable_step(store: CheckpointStore, *, good: SaveId | None = None, tr
 
     good: a committed checkpoint that is known to be usable, and is not read again.
     tracked: the step that was the newest before `good` was committed.
+    repeating: `TrainingRecord.repeating`.
 
     Raises OSError, including when a newer checkpoint is temporarily unreadable.
     """
@@ -103,7 +110,7 @@ def newest_usable_step(store: CheckpointStore, *, good: SaveId | None = None, tr
         steps = [step for step in steps if step >= good.step or step == tracked]
         known[good.step] = good
     saves = {step: known.get(step) or save_id_in(store.root / committed_name(step)) for step in steps}
-    abandoned = abandoned_by_rollback(save for save in saves.values() if save is not None)
+    abandoned = abandoned_by_rollback((save for save in saves.values() if save is not None), repeating=repeating)
     passed_over: list[int] = []
     for step in sorted(steps, key=lambda step: (saves[step] not in abandoned, step), reverse=True):
         if passed_over and saves[step] in abandoned:

@@ -6,9 +6,11 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
+from perdure.checkpoint_io.directory.catalog import newest_usable
 from perdure.checkpoint_io.directory.commit import commit
 from perdure.checkpoint_io.directory.training_file import IN_HOME, TrainingFile, read_training, write_training
 from perdure.checkpoint_io.format.names import TRACKER, local_save
+from perdure.checkpoint_io.storage.commits.tracker import read_tracker
 from perdure.cli.checkpoints.exporting import newest_row
 from perdure.cli.checkpoints.listing import read_rows
 from perdure.cli.checkpoints.pruning import outdated
@@ -217,23 +219,42 @@ def test_rolling_back_again_and_undoing_a_rollback():
     assert Attempt("a").step == 50
 
 
-@pytest.mark.parametrize(("is_confirmed", "step"), [(False, 30), (True, 20)])
-def test_a_fallback_abandons_a_checkpoint_only_if_it_gets_further(is_confirmed, step):
-    Attempt("a").train(10, 30).exit_with(75)
-    shutil.rmtree("local")
-    job = Attempt("a")
+def fallen_back(**settings):
+    """Return an attempt that has quarantined the step that it first resumed from."""
+    job = Attempt("a", **settings)
     quarantine.fall_back(job.state, fault_of(job.state))
     job.restart("n0/1")
-    assert job.train(20).step == 10
-    if is_confirmed:
+    job.obey()
+    return job
+
+
+@pytest.mark.parametrize("end", ["kill", "exit", "exit after further steps"])
+def test_a_fallback_abandons_no_quarantined_checkpoint(end):
+    Attempt("a").train(10, 30).exit_with(75)
+    shutil.rmtree("local")
+    job = fallen_back().train(20)
+    assert job.step == 10
+    if end == "exit after further steps":
         job.report("n0/0", step=35)
-    job.exit_with(75)
+    if end != "kill":
+        job.exit_with(75)
     rows = read_rows(Path("a"), None)
     assert [row.step for row in rows] == [10, 20, 30]
-    assert newest_row(rows).step == step
-    assert step not in [row.step for row in outdated(rows, 1)]
+    assert newest_row(rows).step == 30
+    assert 30 not in [row.step for row in outdated(rows, 1)]
+    assert (read_tracker(Path("a")), newest_usable(Path("a"))) == (30, 30)
     shutil.copytree("a", "b")
-    assert (Attempt("a").step, Attempt("b").step) == (step, step)
+    assert (Attempt("a").step, Attempt("b").step) == (30, 30)
+
+
+def test_killed_jobs_get_past_a_checkpoint_that_each_of_them_quarantines():
+    Attempt("a", most_recent_k=2).train(10, 40).exit_with(75)
+    shutil.rmtree("local")
+    resumed_steps = []
+    for step in (20, 30, 50):
+        resumed_steps.append(fallen_back(most_recent_k=1).train(step).step)
+    assert resumed_steps == [10, 20, 30]
+    assert Attempt("a").step == 50
 
 
 def test_a_fallback_abandons_no_checkpoint_that_was_out_of_reach():

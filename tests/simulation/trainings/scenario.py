@@ -141,7 +141,7 @@ class Scenario:
             training = Training(
                 f"t{len(self._trainings)}", self._disks, training.settings, training.steps, training.marks_updates,
                 training.saves_after_loop, branch=training.branch, base_step=training.base_step, inherited=inherited,
-                left_behind=set(training.left_behind), rolled_back_to=training.rolled_back_to and inf,
+                rolled_back_to=training.rolled_back_to and inf,
             )  # fmt: skip
             self._trainings.append(training)
         training.settings = msgspec.structs.replace(training.settings, **changes)
@@ -204,8 +204,6 @@ class Scenario:
         require(not attempt.operator.unanswered, Rule.ENDS, f"no answer to {attempt.operator.unanswered}")
         if not attempt.is_rollback_confirmed:
             training.rolled_back_to = inf
-        if attempt.stop_codes and attempt.rounds and "quarantine" in attempt.covered:
-            training.left_behind |= {save for save in training.quarantined if save.step > attempt.rounds[-1].step}
         training.has_ended = end.code != ExitCode.REQUEUE
         training.past = attempt.controller.job.state.past
         training.idle_attempts += not attempt.stop_codes

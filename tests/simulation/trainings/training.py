@@ -53,7 +53,6 @@ class Training:
     saves_after_loop: the script calls `save(last=True)` after its loop, which may have saved that step already.
     inherited: the checkpoints that the user has copied from another training.
     quarantined: the checkpoints that a job has quarantined.
-    left_behind: those of them whose fallback was stopped by request, and is continued by the next attempt.
     branch: the number of rollbacks that the user has asked for.
     base_step: the step of the latest one.
     rolled_back_to: the step of an operator's rollback since the last `ckpt_step`; infinite if later jobs may ignore it.
@@ -73,7 +72,6 @@ class Training:
     has_syntax_error: bool = False
     inherited: set[SaveId] = field(default_factory=set)
     quarantined: set[SaveId] = field(default_factory=set)
-    left_behind: set[SaveId] = field(default_factory=set)
     branch: int = 0
     base_step: int = 0
     rolled_back_to: float | None = None
@@ -111,6 +109,4 @@ class Training:
         """Return the highest intact checkpoint that was stored after the latest rollback."""
         stored = (each for each in self.stored() if each not in without)
         current = (each for each in stored if each.branch == self.branch and each.is_intact)
-        return max(
-            (each for each in current if each.save not in self.left_behind), default=None, key=lambda each: each.save
-        )
+        return max(current, default=None, key=lambda each: each.save)

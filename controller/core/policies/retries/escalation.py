@@ -163,7 +163,7 @@ def _remedies_for_infrastructure(job: JobState, blame: RootCause) -> list[_Remed
 def _escalate_for_program(job: JobState, blame: RootCause) -> bool:
     cause = blame.cause.fault
     if (step := quarantine.refuted_at(job, cause)) is not None:
-        quarantine.lift_refuted(job)
+        quarantine.lift(job, "the same failure occurred without it")
         return giving_up.end_after_older_checkpoint(job, blame, first_step=step)
     if is_code_error(job, blame) and not _may_progress_unseen(job):
         if job.budget.streak.count > 1 and not cause.reused:

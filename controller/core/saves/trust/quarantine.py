@@ -10,8 +10,8 @@
    infrastructure (`policies/retries/infrastructure.py`), or a framework's data that has ended or cannot be built.
 2. A quarantine is an experiment, so it needs another tier or checkpoint to try. It is confirmed when the job gets
    further than before. Until then the checkpoint is not deleted, and the quarantine is lifted if the failure recurs
-   without the checkpoint or the job stops or fails. A later attempt then prefers that checkpoint to the lower steps
-   that were saved meanwhile. A quarantine is not stored, so that attempt judges for itself.
+   without the checkpoint or the job stops or fails. A quarantine is not stored, so a later attempt judges for itself,
+   however this one ends. It prefers that checkpoint to the lower steps that were saved meanwhile.
 3. A checkpoint that a rank cannot read (RestoreError) is quarantined on all tiers, unless rule 4 applies.
 4. A node with a broken file system can read no checkpoint. If a node fails to read two checkpoints, or the only one,
    and a hot spare on another node is available, the node is excluded and the quarantine is lifted. This does not apply
@@ -278,6 +278,14 @@ def extend(job: JobState, save: SaveId, record: CheckpointRecord, why: str) -> N
         job.log(QuarantinedEvent(text, level="warning", step=record.step, tiers=tiers, with_step=save.step))
 
 
+def note_fallback(job: JobState, plan: ResumePlan | None) -> None:
+    """Before a round saves steps below a checkpoint that may leave its quarantine, record that they abandon nothing."""
+    step = -1 if plan is None else plan.resume.step
+    for record in job.saves.records.values():
+        if record.step > step and retention.may_leave_quarantine(job, record):
+            job.training.note_repeating(record, job.attempt_id)
+
+
 def _drop_old_rescues(job: JobState) -> None:
     rescues = [r for r in job.saves.records.values() if r.is_extra and r.durable.quarantined and not r.durable.dropped]
     # An unconfirmed quarantine may be lifted, and the checkpoint is then needed again.
@@ -303,14 +311,6 @@ def lift(job: JobState, why: str, *, unreadable: bool = True) -> bool:
     return bool(lifted)
 
 
-def lift_refuted(job: JobState) -> None:
-    """Lift the quarantines after their failure has recurred, so that a later job resumes from the newest checkpoint."""
-    readable = [suspicion.save for suspicion in _unconfirmed(job) if not suspicion.is_unreadable]
-    lift(job, "the same failure occurred without it")
-    for record in filter(None, map(job.saves.records.get, readable)):
-        _drop_repeated_steps(job, record)
-
-
 def _release(job: JobState, record: CheckpointRecord, why: str) -> None:
     """Make a quarantined checkpoint usable again, and those that share its quarantine."""
     successors = [other for other in job.saves.records.values() if other.quarantined_with == record.save]
@@ -325,19 +325,8 @@ def _release_one(job: JobState, record: CheckpointRecord, why: str) -> None:
         return
     record.quarantined_with = None
     record.local.quarantined = record.durable.quarantined = False
-    job.training.note_repeating(record, job.attempt_id)
     text = f"the quarantine of {record.save} is lifted: {why}"
     job.log(QuarantineLiftedEvent(text, level="warning", step=record.step, tiers=[tier.value for tier in tiers]))
     is_saved_again = any(other.durable_is_good for other in job.saves.of_step(record.step))
     if record.durable.state is TierState.REPLACED and is_saved_again:
         retention.drop(job, record, Tier.DURABLE)
-
-
-def _drop_repeated_steps(job: JobState, record: CheckpointRecord) -> None:
-    """Delete this job's checkpoints below an earlier job's `record`, so that the tracker file returns to it."""
-    ours = [own for own in job.saves.records.values() if own.ours and own.function == record.function]
-    if record.ours or not record.durable_is_good or any(own.step >= record.step and own.durable.sound for own in ours):
-        return
-    for own in ours:
-        if own.step < record.step:
-            retention.drop_everywhere(job, own)

@@ -143,13 +143,13 @@ def test_a_checkpoint_is_kept_until_its_quarantine_is_confirmed():
     assert 80 in core.pruned("n0", DURABLE)
 
 
-@pytest.mark.parametrize(("saved", "deleted"), [((70,), 70), ((70, 80), 80)])
-def test_lifting_leaves_no_duplicate_and_nothing_that_looks_like_a_rollback(saved, deleted):
+@pytest.mark.parametrize(("saved", "deleted"), [((70,), []), ((70, 80), [80])])
+def test_lifting_deletes_only_a_checkpoint_whose_step_was_saved_again(saved, deleted):
     core = trained(earlier=(60, 80))
     fail_until_quarantined(core, 95)
     saves = {step: core.published(step) for step in saved} | {80: core.found(80).save}
     fail(core, 95)
-    assert [order.save for order in core.orders("n0").prune] == [saves[deleted]]
+    assert [order.save for order in core.orders("n0").prune] == [saves[step] for step in deleted]
 
 
 # ---- every failing job ends ---------------------------------------------------------------------------------------

@@ -13,6 +13,7 @@ from perdure.controller.core.saves.trust.quarantine import RESTORE_ERROR
 from perdure.controller.core.state.progress import Progress
 from perdure.controller.core.state.saves import CheckpointKind, Suspicion, TierState
 from perdure.protocol.faults import LINK_FLAP, FaultKind
+from perdure.protocol.training import TrainingRecord
 
 from ...harness_with_saves import BOTH, DURABLE, LOCAL, SavingHarness
 from .. import states
@@ -149,29 +150,25 @@ def test_a_replaced_checkpoint_stays_if_its_replacement_is_damaged():
 
 
 @pytest.mark.parametrize(
-    ("situation", "deleted"),
+    ("is_ours", "is_liftable", "resumed_step", "is_repeating"),
     [
-        ("usable", [10]),
-        ("being saved again", [10]),
-        ("saved again", []),
-        ("ours", []),
-        ("damaged", []),
-        ("unreadable", []),
+        (False, True, 10, True),
+        (False, True, None, True),
+        (False, True, 20, False),
+        (False, False, 10, False),
+        (True, True, 10, False),
     ],
 )
-def test_repeated_steps_are_deleted_only_for_a_usable_checkpoint_of_an_earlier_job(situation, deleted):
+def test_the_fallbacks_whose_steps_are_no_sign_of_a_rollback(is_ours, is_liftable, resumed_step, is_repeating):
     job = running()
-    record = checkpoint(job, 20, ours=situation == "ours")
-    record.durable.bad = situation == "damaged"
-    suspect(job, record, is_unreadable=situation == "unreadable")
-    checkpoint(job, 5, function=1)
-    checkpoint(job, 10)
-    if situation == "saved again":
-        checkpoint(job, 20)
-    elif situation == "being saved again":
-        checkpoint(job, 20, state=TierState.WRITING)
-    quarantine.lift_refuted(job)
-    assert deleted_steps(job) == deleted
+    job.training.record = TrainingRecord(1)
+    suspect(job, checkpoint(job, 20, ours=is_ours))
+    if not is_liftable:
+        job.saves.suspicions.known.clear()
+    if resumed_step is not None:
+        resume_from(job, checkpoint(job, resumed_step, round=1))
+    quarantine.note_fallback(job, job.round.resumes_from)
+    assert (job.attempt_id in job.training.repeating) is is_repeating
 
 
 def test_an_unmodified_script_gives_no_evidence():
