@@ -272,6 +272,7 @@ class Budget:
             if not self.streak.is_continued_by(cause):
                 self.streak = Streak(round.index)
             self.streak.add(cause, step, restored, round.times.ran_s)
+            self.recovery.note_counted_failure(round.index)
             self._signatures.append(cause.signature)
             self.restarts += 1
             if not (has_new_step or time_counts):

@@ -34,6 +34,8 @@ class RecoveryHistory:
         self.fell_back = False
         self.renewed_after = NO_ROUND
         """The last round after which processes were replaced on purpose."""
+        self.tested_after = NO_ROUND
+        """The last such round whose successor ended with a counted failure. Any other end shows nothing about reuse."""
         self.ranks_chosen_after = NO_ROUND
         """The last round after which `policies/processes/fixed_ranks.py` has examined the new processes' ranks."""
         self._renew_after: int | None = None
@@ -67,6 +69,10 @@ class RecoveryHistory:
         """Record a fault of the current round if it is a failed in-process recovery."""
         if fault.error == RECOVERY_FAILED:
             self._failed[rank] = fault.message
+
+    def note_counted_failure(self, round: int) -> None:
+        if self.renewed_after == round - 1:
+            self.tested_after = self.renewed_after
 
     def has_replaced_one_since(self, round: int) -> bool:
         """Return whether one failing process was replaced after `round` or a later one."""

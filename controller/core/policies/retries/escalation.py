@@ -18,7 +18,8 @@ order of their row, and the job ends (`giving_up.py`) when none is left.
 | Anything else | New processes | No |
 
 *New processes* apply only to restarts in process, which may leave something behind. One process that fails alone is
-replaced earlier, and alone (`process_replacement.py`).
+replaced earlier, and alone (`process_replacement.py`). They are tried again if the loss of a node or a planned restart
+has cut their round short.
 
 An exception or an exit may come from the brief outage of a service, and short rounds can fail many times within a
 second. So a remedy that blames something also waits until the failure has lasted some time. No remedy resets
@@ -149,7 +150,7 @@ def _remedies_for_infrastructure(job: JobState, blame: RootCause) -> list[_Remed
     streak = job.budget.infrastructure
     assert streak.first_round is not None, "the streak includes this round"
     remedies: list[_Remedy] = []
-    is_renewed = job.budget.recovery.renewed_after >= streak.first_round  # also for an earlier error of this streak
+    is_renewed = job.budget.recovery.tested_after >= streak.first_round  # also for an earlier error of this streak
     if job.budget.streak.count > 1 and _may_need_new_processes(job) and not is_renewed:
         remedies.append(_Remedy(RETRY_S, _renew_processes))
     if sit_outs.is_own_error_of_one_node(job, blame) and suspect_nodes.replaceable_slots(job, blame):
@@ -254,7 +255,7 @@ def _may_need_new_processes(job: JobState) -> bool:
         return False
     # The first round's processes were new, so they have had this failure already.
     repeats_first_round = streak.first_round == 0 and streak.same_step and round.resumes_from is None
-    return not repeats_first_round and job.budget.recovery.renewed_after < streak.first_round
+    return not repeats_first_round and job.budget.recovery.tested_after < streak.first_round
 
 
 # ---- the remedies ---------------------------------------------------------------------------------------------

@@ -47,6 +47,23 @@ def test_the_remedies_come_in_order_and_the_program_is_blamed_last(limit):
     assert core.state.saves.records[core.save(80, 0)].durable_is_good
 
 
+def test_new_processes_are_tried_again_if_a_lost_node_has_cut_their_round_short():
+    core = SavingHarness((2, 1), msgspec.structs.replace(SETTINGS, replacement_timeout=0)).open()
+    core.published(60)
+    core.published(80)
+    while not remedies(core):
+        fail(core, 95)
+    for kill in core.order("n1").kill:
+        core.gone(kill.slot, killed_by="replaced")
+        core.respawn(kill.slot)
+    core.settle()
+    assert core.phase is JobPhase.RUNNING
+    core.silent("n1")
+    recover(core)
+    fail_until_quarantined(core, 95)
+    assert remedies(core) == ["restart_mode", "restart_mode", "struck"]
+
+
 def test_the_other_tier_is_tried_before_an_older_step():
     core = trained(60, 80)
     core.written(80, LOCAL)
