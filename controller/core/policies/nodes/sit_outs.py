@@ -395,6 +395,8 @@ def _recent_suspects(job: JobState, component: Component, evidence: Evidence) ->
     nodes = sorted({node for mentioned in evidence.recent for node in mentioned if node in evidence.suspects})
     if len(evidence.recent) < RECENT_ROUNDS or len(job.round.ranks_on) <= AVOIDED_LIMIT:
         return []
+    if not all(evidence.recent) or any(evidence.suspects[node].rounds == 1 for node in nodes):
+        return []  # the last few reports of an outage once came from only two nodes by chance
     if component is not Component.NETWORK and not set(nodes).issubset(evidence.recent[-1]):
         return []  # only the ends of a path take turns, so the other node has had an outage that is over
     return nodes if len(nodes) == AVOIDED_LIMIT else []  # a lone reporter may be a healthy sender

@@ -219,6 +219,23 @@ def test_the_requeue_avoids_at_most_two_suspects():
     assert (core.ending[0], len(excluded(core))) == (ExitCode.REQUEUE, 2)
 
 
+@pytest.mark.parametrize(
+    ("first", "last", "avoided"),
+    [("n0", "n5", set()), ("n6", None, set()), ("n6", "n5", {"n5", "n6"})],
+    ids=["one has reported once", "all only wait in the end", "both keep reporting"],
+)
+def test_the_last_two_reporters_of_an_outage_are_avoided_only_if_they_look_like_a_path(first, last, avoided):
+    core = Cluster(spares=0, num_in_job_restarts=4)
+    core.fail_round(dict.fromkeys((first, "n1", "n2", "n3", "n4"), NETWORK))
+    for agent in ("n5", "n6", "n5"):
+        core.fail_round({agent: NETWORK})
+    if last is None:
+        wait_in_one_collective(core, reporters=["n0", "n1"], in_collective=True)
+    else:
+        core.fail_round({last: NETWORK})
+    assert (core.ending[0], excluded(core)) == (ExitCode.REQUEUE, avoided)
+
+
 def test_a_path_that_stays_bad_after_an_outage_is_avoided():
     core = Cluster()
     for _ in range(3):
