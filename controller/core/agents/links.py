@@ -193,7 +193,7 @@ def shorten_grace(job: JobState) -> bool:
 def await_agents(job: JobState) -> None:
     """Suspend round planning and timers until every agent has reconnected or `heartbeat_timeout` has passed."""
     until = job.timers[Timer.ATTACH] = job.now + job.settings.heartbeat_timeout
-    job.timers = {timer: at if timer is Timer.COPIES else max(at, until) for timer, at in job.timers.items()}
+    job.timers = {timer: at if job.is_pause(timer) else max(at, until) for timer, at in job.timers.items()}
     job.links = {name: max(at, until) for name, at in job.links.items()}
 
 

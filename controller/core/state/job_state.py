@@ -792,10 +792,14 @@ class JobState(msgspec.Struct):
             self.arm(timer, seconds)
         return self.is_due(timer)
 
+    def is_pause(self, timer: Timer) -> bool:
+        """Whether `timer` only delays a copy. It gives up on no agent, so it runs on while they reconnect."""
+        return timer is Timer.COPIES or (timer is Timer.COPY and not self.copy.is_active)
+
     def suspend_timers(self, until: float, *, least_s: float) -> None:
         """Wait for agents to reconnect `until` that time. Each timer keeps its time left, at least `least_s`."""
         for timer, at in self.timers.items():
-            if timer in (Timer.ATTACH, Timer.COPIES, Timer.LOSSES):
+            if timer in (Timer.ATTACH, Timer.LOSSES) or self.is_pause(timer):
                 continue
             postponed_to, seconds = self.postponed.get(timer, (None, 0.0))
             if postponed_to != at:

@@ -202,6 +202,7 @@ REGRESSIONS = {
     18_450_296: "a job that stored no identity has written one checkpoint to `save`, and could not commit it",
     18_460_113: "a writer dies with its standby checkpoints after its round is closed, and `save` is failing",
     490_283: "`save` works again after it has refused a commit",
+    491_613: "the only agent is away during the pause after a failed copy",
     2_500_245: "`save` works again shortly before the writers of a stop's checkpoint time out",
     3_490_257: "a fault ends one rank's write of the last step, of which only progress was reported",
     9_000_088: "the final copy finishes during a failover that outlasts the deadline of the stop",
