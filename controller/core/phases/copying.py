@@ -4,9 +4,8 @@ The invariant: **if `save` lacks a trusted step that is due, and the nodes have 
 then a write or a copy is under way.** The rule sees only the records, so the order of the events does not matter.
 
 Rules:
-1. A step is due if its checkpoint was meant for `save`, or if `save_interval` had asked for it before the round began.
-   When the job ends, every step is due, because its next attempt may run on other nodes. That is the *final copy*.
-   So a step that an earlier attempt has left on the local tier is due once a round resumes from it.
+1. `saves/tracking/outcomes.py` says which step is due. When the job ends, every step is due, because its next attempt
+   may run on other nodes. That is the *final copy*.
 2. The checkpoint daemons make the copy, so it needs no rank. They retry transient errors, and another holder takes
    over a shard that a node cannot copy. `save_timeout` limits the time without progress.
 3. While the job trains, the ranks' own writes come first, because both need the same space and bandwidth. A copy that
@@ -31,7 +30,6 @@ from ..policies.stops import stop_deadline
 from ..saves import last_step, ledger, orders, retention
 from ..saves.after_fault import write_policy
 from ..saves.resume import resume_wait
-from ..saves.safety import Loss, safe_step
 from ..saves.tiers import copy_choice, durable_copy
 from ..saves.tracking import outcomes
 from ..state import wording
@@ -93,13 +91,12 @@ def _has_news(job: JobState) -> bool:
     The time stands for the rare changes, such as the end of a quarantine.
     """
     saves = job.saves
-    known = outcomes.current(job)
     round = job.round
     work = saves.commits, saves.durable_prunes, saves.carried, round.transfers.writes, round.checkpoints.repeating
     pending = tuple(map(len, work))
     last = saves.last_local
     newest = None if last is None else (last.save, last.durable.cannot_complete(last.world_size))
-    inputs = int(job.now), job.phase, job.roster.version, newest, known.begun, known.failed, known.required, pending
+    inputs = int(job.now), job.phase, job.roster.version, newest, outcomes.current(job).newest_due, pending
     is_new = inputs != job.copy.reviewed
     job.copy.reviewed = inputs
     return is_new
@@ -113,7 +110,7 @@ def _due_checkpoint(job: JobState) -> CheckpointRecord | None:
     # While a round aborts, its ranks may save a step, and the evidence against its state is incomplete.
     if not job.round.assignments or job.phase is JobPhase.ABORTING or job.is_save_frameworks or job.saves.moves.home:
         return None
-    due_step = _due_step(job)
+    due_step = outcomes.due_step(job)
     if due_step <= max(copy_choice.written_step(job, job.round_function), 0) or _are_ranks_writing(job, due_step):
         return None
     record = copy_choice.choose(job)
@@ -121,29 +118,6 @@ def _due_checkpoint(job: JobState) -> CheckpointRecord | None:
     if record is None or record.function < job.round_function:
         return None
     return record
-
-
-def _due_step(job: JobState) -> int:
-    """Return the newest step that `save` should have. A checkpoint that `on_busy=skip` has left out is not due."""
-    known = outcomes.current(job)
-    meant = [known.failed, known.required]
-    if known.begun > known.skipped:
-        meant.append(known.begun)
-    # The writers may have ended before any report on `save`.
-    for record in job.saves.records.values():
-        is_for_save = record.seen and record.alone is None and record.kind is CheckpointKind.REGULAR
-        if is_for_save and not record.is_skipped and record.local.sound and record.function == job.round_function:
-            meant.append((record.save.round, record.step))
-    # Beyond the step from which this round has resumed, as after a rollback, an earlier round's steps are undone.
-    resumed_step = job.round.resumed_step or 0
-    steps = [step if index == job.round.index else min(step, resumed_step) for index, step in meant]
-    steps.append(min(job.copy.inherited_step, resumed_step))
-    for interval in (job.settings.save_interval, job.settings.save_retain_interval):
-        if isinstance(interval, int):
-            # A fault may have ended the round before any report on its last checkpoint.
-            reached_step = safe_step(job, Loss.PROCESS) if job.phase is JobPhase.PLANNING else resumed_step
-            steps.append(reached_step // interval * interval)
-    return max(steps)
 
 
 def _are_ranks_writing(job: JobState, step: int) -> bool:

@@ -222,6 +222,9 @@ def _written(job: JobState, report: SaveReport, agent: AgentRecord, *, from_scan
         shard_steps[report.rank] = max(shard_steps.get(report.rank, -1), record.step)
         if not from_scan:
             _note_rank_report(job, record, report)
+        # The writers may end before any report on `save`.
+        if record.alone is None and record.kind is CheckpointKind.REGULAR and not _is_rescue(record, round):
+            outcomes.note_meant(job, record.save)
         certification.drop_if_doubted(job, record, report.tier)
     # The shard may have been written after the deletion ran.
     if on_tier.dropped:
@@ -390,7 +393,7 @@ def _count_for_round(job: JobState, record: CheckpointRecord, round: RoundState)
     """Count a checkpoint of `round` as progress, unless it is saved only because of a fault."""
     if record.kind is CheckpointKind.STANDBY:
         return
-    if round.rescue.step == record.step and not round.rescue.is_periodic:
+    if _is_rescue(record, round):
         record.kind = CheckpointKind.RESCUE
         return
     round.checkpoints.saved_step = max(round.checkpoints.saved_step, record.step)
@@ -398,6 +401,10 @@ def _count_for_round(job: JobState, record: CheckpointRecord, round: RoundState)
         job.retries.note_late_save(record.function, record.step)
     else:
         job.budget.saved(record.step)
+
+
+def _is_rescue(record: CheckpointRecord, round: RoundState) -> bool:
+    return round.rescue.step == record.step and not round.rescue.is_periodic
 
 
 def _measure(job: JobState, record: CheckpointRecord, tier: Tier) -> None:
@@ -430,7 +437,6 @@ def _failed(job: JobState, report: SaveReport, *, from_scan: bool) -> None:
     is_missed = report.failure is not ShardFailure.GIVEN_UP and record.kind is not CheckpointKind.STANDBY
     if is_missed and report.tier is outcomes.storing_tier(job):
         outcomes.note_shard_failed(job, report)
-        record.is_skipped |= report.failure.is_harmless_skip
     _note_error(job, record, report, is_copy=False)
     # A rescue may write the shard again, so a failure at its step is not final.
     if not on_tier.dropped and 0 <= report.rank < record.world_size and record.step != job.round.rescue.step:

@@ -54,8 +54,6 @@ class DurableCopy(msgspec.Struct):
     """When the ending job first waited in LISTING. All such waits count from then."""
     refusal: str | None = None
     """Why the job ends without a further copy."""
-    inherited_step: int = 0
-    """The step of the latest checkpoint of an earlier attempt that a round has resumed from."""
     reviewed: tuple[object, ...] = ()
     """The inputs of the latest decision; see `copying._has_news`."""
     suspects: set[SaveId] = set()

@@ -250,8 +250,6 @@ class CheckpointRecord:
     """Whether it was saved only because `perdure reload` has stopped the ranks at its step."""
     is_adopted: bool = False
     """Whether it was saved as an extra checkpoint, but stands for one that the script has asked for."""
-    is_skipped: bool = False
-    """Whether `on_busy=skip` has kept it from the tier that stores the job's work."""
     is_last: bool = False
     """Whether the trainer has passed `last=True`."""
     alone: Tier | None = None

@@ -14,6 +14,8 @@ class SaveOutcomes(msgspec.Struct):
     """The newest checkpoint of one resilient function that was begun, that was stored, and that has failed."""
 
     begun: RoundAndStep = NO_SAVE
+    meant: tuple[RoundAndStep, ...] = ()
+    """The newest few checkpoints that were meant to be stored. A skip removes one, so the one before it counts again."""
     stored: RoundAndStep = NO_SAVE
     failed: RoundAndStep = NO_SAVE
     why: str = ""
@@ -30,6 +32,10 @@ class SaveOutcomes(msgspec.Struct):
     """The checkpoint of `last=True` or of a stop."""
     is_attempted: bool = False
     """Whether a rank has reported a shard on any tier, even one that it could not write."""
+
+    @property
+    def newest_due(self) -> RoundAndStep:
+        return max(self.failed, self.required, *self.meant)
 
     @property
     def drop_in_error(self) -> str:

@@ -1,10 +1,13 @@
-"""Tracks which checkpoints of each resilient function are required, have failed, and are stored.
+"""Tracks which checkpoints of each resilient function are due, are required, have failed, and are stored.
 
 Rules:
 1. A checkpoint is *stored* once it is committed. In a job without a durable tier, a complete local checkpoint counts.
 2. A failure stands, across rounds, until that checkpoint or a newer one is stored. A checkpoint that a fault has
    interrupted, that `on_busy=skip` has left out, or that a newer one has replaced, has not failed.
 3. The checkpoint of `last=True` is required. So is that of a stop, unless the trainer may save without a report.
+4. A step is *due* in `save` from the first report that its checkpoint is meant for it, unless `on_busy=skip` leaves that
+   out. So is a step that an earlier attempt has left on the local tier, once a round resumes from it, and one that
+   `save_interval` had asked for before the round began. A restart from the local tier makes no other step due.
 
 `saves/last_step.py` derives the exit code from these outcomes.
 """
@@ -13,9 +16,13 @@ from .....protocol.checkpoints import SaveEvent, SaveId, SaveReport, ShardFailur
 from .....protocol.log_events.checkpoints import DropInSavedEvent, SaveFailedEvent
 from .....protocol.messages.controller_agent import SlotPhase
 from ...state.job_state import JobState
+from ...state.phase import JobPhase
 from ...state.roster import ALIVE, SlotRecord
 from ...state.storage import NO_SAVE, RoundAndStep, SaveOutcomes
 from ..safety import Loss, safe_step
+
+MEANT_LISTED = 8
+"""More checkpoints than a rank can have under way, all of which it may yet skip."""
 
 
 def storing_tier(job: JobState) -> Tier:
@@ -41,7 +48,37 @@ def current(job: JobState) -> SaveOutcomes:
     return of(job, job.save_id(0))
 
 
+def due_step(job: JobState) -> int:
+    """Return the newest step that `save` should have (rule 4)."""
+    index, step = current(job).newest_due
+    resumed_step = job.round.resumed_step or 0
+    if index != job.round.index:  # later steps of an earlier round are undone, as after a rollback
+        step = min(step, resumed_step)
+    # A fault may have ended the round before any report on its last checkpoint.
+    reached_step = safe_step(job, Loss.PROCESS) if job.phase is JobPhase.PLANNING else resumed_step
+    for interval in (job.settings.save_interval, job.settings.save_retain_interval):
+        if isinstance(interval, int):
+            step = max(step, reached_step // interval * interval)
+    return step
+
+
+def note_meant(job: JobState, save: SaveId) -> None:
+    outcomes = of(job, save)
+    key = (save.round, save.step)
+    if key != outcomes.skipped and key not in outcomes.meant:
+        outcomes.meant = tuple(sorted((*outcomes.meant, key)))[-MEANT_LISTED:]
+
+
+def note_new_round(job: JobState) -> None:
+    """Make up for the final copy of an earlier attempt, if the round resumes from a checkpoint of that."""
+    plan = job.round.resumes_from
+    # A framework that writes `save` itself declares that only after the round has begun.
+    if plan is not None and plan.resume.save.attempt_id != job.attempt_id and not plan.resume.is_untracked:
+        note_meant(job, job.save_id(plan.resume.step))
+
+
 def note_begun(job: JobState, save: SaveId, *, last: bool = False) -> None:
+    note_meant(job, save)
     outcomes = of(job, save)
     outcomes.begun = max(outcomes.begun, (save.round, save.step))
     if last:
@@ -66,6 +103,7 @@ def note_shard_failed(job: JobState, report: SaveReport) -> None:
     outcomes = of(job, report.save)
     if report.failure.is_harmless_skip:
         outcomes.skipped = max(outcomes.skipped, (save.round, save.step))
+        outcomes.meant = tuple(key for key in outcomes.meant if key != (save.round, save.step))
     elif not (job.round.faults.reports and report.failure is ShardFailure.WRITER_GONE):
         # The exception is a writer that is gone after a fault: an interrupted checkpoint has not failed (rule 2).
         why = f"rank {report.rank} could not write its shard: {report.why}"

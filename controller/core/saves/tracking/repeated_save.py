@@ -32,8 +32,6 @@ def decide(job: JobState) -> bool:
         _answer(job, again=False)
     elif len(checkpoints.repeating) == job.round.size and _clear_first_attempt(job, save):
         outcomes.note_repeated(job, save)
-        if record is not None:
-            record.is_skipped = False
         # Both attempts have one name, so a cancellation of the first would end the second too.
         checkpoints.cancelled = tuple(other for other in checkpoints.cancelled if other != save)
         _answer(job, again=True)

@@ -189,6 +189,35 @@ def test_a_step_is_due_from_the_first_report_of_its_progress():
     assert copies(job, "n0") == [(25, 0)]
 
 
+def test_a_step_is_due_from_one_local_shard_of_a_checkpoint_for_both_tiers():
+    job = trained(is_for_save=False)
+    job.written(20, LOCAL, [0])
+    job.only_local(21)
+    job.restart()
+    assert copies(job, "n0") == [(21, 0)]
+
+
+def test_a_skipped_checkpoint_does_not_hide_an_interrupted_one():
+    job = trained(is_for_save=False)
+    job.report_saves("n1", job.save_report(job.save(20), SaveEvent.PROGRESS, DURABLE, 1))
+    job.only_local(25)
+    job.report_saves("n1", job.save_report(job.save(30), SaveEvent.FAILED, DURABLE, 1, failure=ShardFailure.BUSY))
+    job.only_local(35)
+    job.restart()
+    assert copies(job, "n0") == [(35, 0)]
+
+
+def test_a_failure_that_a_rollback_has_undone_makes_no_later_restart_write_to_save():
+    job = trained(is_for_save=False)
+    job.report_saves("n1", job.save_report(job.save(90), SaveEvent.FAILED, DURABLE, 1, why="full"))
+    job.restart()
+    store(job)
+    job.published(20)
+    job.only_local(25)
+    job.restart()
+    assert (job.resumed, copies(job, "n0")) == ((25, "local"), [])
+
+
 def test_a_copy_that_has_lost_its_shards_delays_no_other():
     job = missed(replicated(replacement_timeout=600))
     job.silent("n1")
