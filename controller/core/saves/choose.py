@@ -196,14 +196,6 @@ def better_if_written(job: JobState, assignments: Mapping[int, SlotRecord]) -> l
     return better
 
 
-def lacks_local_shards(job: JobState) -> bool:
-    """Return whether the best checkpoint that was complete is unusable only because local shards are out of reach."""
-    for record in _best_first(job, _allowed(job, first=False)):
-        if record.durable_is_good or record.local.sound:
-            return not record.is_usable(job.daemons.reachable())
-    return False
-
-
 def log_unreachable_checkpoint(job: JobState, plan: ResumePlan | None, *, first: bool) -> None:
     """Log the newest local checkpoint that is later than `plan` and lacks shards. Bad ones are logged elsewhere."""
     step = -1 if plan is None else plan.resume.step

@@ -15,7 +15,7 @@ class SaveOutcomes(msgspec.Struct):
 
     begun: RoundAndStep = NO_SAVE
     meant: tuple[RoundAndStep, ...] = ()
-    """The newest few checkpoints that were meant to be stored. A skip removes one, so the one before it counts again."""
+    """The newest few checkpoints that were meant to be stored. After a skip, the one before it counts again."""
     stored: RoundAndStep = NO_SAVE
     failed: RoundAndStep = NO_SAVE
     why: str = ""

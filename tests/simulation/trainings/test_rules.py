@@ -158,6 +158,7 @@ REGRESSIONS = {
     8_867_359: "a failover during the last commit",
     6_869_860: "new processes cure a crash and save, a node is lost, and the reused processes crash again",
     6_491_542: "a node is lost while new processes try a checkpoint",
+    7_491_626: "the reports on all local checkpoints are lost with their agent, during a failover",
     710_017: "a copy fails during a failover",
     2_710_326: "a new launch resumes from a last step that `save` has refused",
     6_710_005: "a failover during the final copy, which needs a dead node",

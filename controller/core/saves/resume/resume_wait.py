@@ -3,8 +3,8 @@
 The round waits for two things, each with a limit, and for nothing when neither is pending:
 
 * the commit of a checkpoint that all ranks have written, unless the local tier has the same step;
-* the checkpoint inventory of restarted agents, if the newest local checkpoint may be on their nodes, or if the whole
-  job was restarted and has yet to claim its directories.
+* the checkpoint inventory of agents that have just joined. The ledger cannot tell that they have nothing better,
+  because reports may have been lost with an earlier agent. A job restarted as a whole must also claim its directories.
 
 Before the first round `phases/forming.py` waits for both. `after_fault/write_policy.py` uses the same timer to wait for
 a checkpoint that is still being written.
@@ -50,8 +50,6 @@ def _begin_for_commit(job: JobState) -> bool:
 def _begin_for_inventories(job: JobState) -> bool:
     if not job.awaits_inventory:
         return False
-    if len(job.roster.without_inventory) < job.roster.agents_not_lost() and not choose.lacks_local_shards(job):
-        return False
     text = f"waiting up to {INVENTORY_TIMEOUT_S:g} s for the checkpoint inventory of {_without_inventory(job)}"
     job.log(InventoryWaitEvent(text))
     start(job, INVENTORY_TIMEOUT_S)
@@ -75,7 +73,7 @@ def continues(job: JobState) -> bool:
         return False
     commit = job.saves.awaited_commit
     if commit is None:
-        has_arrived = not job.roster.without_inventory
+        has_arrived = not job.awaits_inventory
     else:
         has_arrived = commit not in job.saves.commits
     if has_arrived:

@@ -5,8 +5,8 @@ Rules:
 2. A failure stands, across rounds, until that checkpoint or a newer one is stored. A checkpoint that a fault has
    interrupted, that `on_busy=skip` has left out, or that a newer one has replaced, has not failed.
 3. The checkpoint of `last=True` is required. So is that of a stop, unless the trainer may save without a report.
-4. A step is *due* in `save` from the first report that its checkpoint is meant for it, unless `on_busy=skip` leaves that
-   out. So is a step that an earlier attempt has left on the local tier, once a round resumes from it, and one that
+4. A step is *due* in `save` from the first report that its checkpoint is meant for it, unless `on_busy=skip` leaves
+   that out. So is a step that an earlier attempt has left on the local tier, once a round resumes from it, and one that
    `save_interval` had asked for before the round began. A restart from the local tier makes no other step due.
 
 `saves/last_step.py` derives the exit code from these outcomes.

@@ -130,11 +130,15 @@ def test_the_round_waits_for_the_inventory_of_a_restarted_agent_that_had_shards(
     assert core.resumed == (100, "local")
 
 
-def test_no_wait_for_an_inventory_that_cannot_offer_a_better_checkpoint():
+def test_the_round_waits_for_shards_whose_reports_were_lost_with_their_agent():
     core = SavingHarness().open()
     core.published(100)
+    save = core.written(105, LOCAL, [0, 1])
     restart_agents(core, "n1")
-    assert core.resumed == (100, "durable")
+    assert core.phase is JobPhase.PLANNING
+    core.stock["n1"] = [core.save_report(save, SaveEvent.WRITTEN, LOCAL, rank, "host1") for rank in (2, 3)]
+    core.take_stock("n1")
+    assert core.resumed == (105, "local")
 
 
 def test_a_job_that_is_restarted_from_its_journal_waits_until_it_owns_its_directories():
