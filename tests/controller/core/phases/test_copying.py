@@ -5,7 +5,7 @@ from msgspec.structs import replace
 
 from perdure.controller.core.saves.risk import risk
 from perdure.controller.core.saves.safety import Loss, safe_step
-from perdure.controller.core.state.events import Attached, InventoryReceived, Opened, Tick
+from perdure.controller.core.state.events import Attached, InventoryReceived, Opened, Silent, Tick
 from perdure.controller.core.state.phase import JobPhase
 from perdure.protocol.checkpoints import SaveEvent, SaveId, ShardFailure
 from perdure.protocol.control.script_requests import CommandLimits
@@ -80,6 +80,24 @@ def test_a_failed_copy_is_repeated_with_the_newest_checkpoint():
     assert copies(job, "n0") == [(25, 0)]
     assert store(job).extra_kind, "it displaces no regular checkpoint"
     assert Mentions("step 20", "EACCES") in job.logged("catch_up")
+
+
+@pytest.mark.parametrize("outage", ["link_lost", "silent"])
+def test_the_pause_after_a_failed_copy_runs_on_while_no_agent_is_reachable(outage):
+    job = missed(trained())
+    answer(job, "n0", SaveEvent.FAILED, "EACCES")
+    delete(job)
+    if outage == "silent":
+        job.do(Silent("n0", job.settings.heartbeat_timeout, overdue=("n1",)))
+    else:
+        job.link_lost("n0")
+        job.link_lost("n1")
+    job.do(Tick(), 6.0)
+    assert job.state.awaits_reconnection
+    job.attach()
+    assert copies(job, "n0") == []
+    job.do(Tick(), 4.0)
+    assert copies(job, "n0") == [(20, 0)]
 
 
 def refuse_commit(job):
