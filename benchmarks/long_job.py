@@ -148,8 +148,8 @@ class ModelledJob:
         shard = SaveReport(save, SaveEvent.WRITTEN, Tier.LOCAL, 0, "", round.size, 2 << 30, b"x" * 16, 1.5)
         for tier in (Tier.LOCAL, Tier.DURABLE)[: 1 + is_durable]:
             one, is_local = replace(shard, tier=tier, alone=not is_durable), tier is Tier.LOCAL
-            seats = [(name, seat.rank) for name, seats in round.assignments_of.items() for seat in seats]
-            await self._take([SavesReported(n, (replace(one, rank=r, node=n if is_local else ""),)) for n, r in seats])
+            ranks = [(name, each.rank) for name, assigned in round.assignments_of.items() for each in assigned]
+            await self._take([SavesReported(n, (replace(one, rank=r, node=n if is_local else ""),)) for n, r in ranks])
         self._clock.jump(5.0)  # a large job collects its replication orders first
         await self._take([])
         while done := self._obey(shard):

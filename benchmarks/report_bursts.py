@@ -62,8 +62,8 @@ def shards(crowd: Crowd, step: int, tier: Tier) -> list[SavesReported]:
     round = crowd.job.state.round
     one = SaveReport(SaveId(step, 0, round.index), SaveEvent.WRITTEN, tier, world_size=round.size, digest=b"x" * 16)
     return [
-        SavesReported(name, tuple(replace(one, rank=s.rank, node=name if tier is Tier.LOCAL else "") for s in seats))
-        for name, seats in round.assignments_of.items()
+        SavesReported(name, tuple(replace(one, rank=s.rank, node=name if tier is Tier.LOCAL else "") for s in assigned))
+        for name, assigned in round.assignments_of.items()
     ]
 
 

@@ -25,7 +25,7 @@ class ControllerOptions:
     """host, port, advertise: see `AuthenticatedRouter`."""
     owner: int = 0
     """The pid of the agent that started this controller, or 0 if none did."""
-    deputy: bool = False
+    is_failover: bool = False
     """Whether this is a failover controller, which another agent replaces if the owner dies."""
     signalled: Sequence[int] = ()
     """Signals that arrived before the controller installed its handlers."""

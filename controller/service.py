@@ -374,7 +374,7 @@ class Controller:
             finally:
                 trio.lowlevel.notify_closing(pidfd)
                 os.close(pidfd)
-        if self._options.deputy:
+        if self._options.is_failover:
             os.kill(os.getpid(), signal.SIGKILL)
         self._inbox.put(Orphaned(owner))
 

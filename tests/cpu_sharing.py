@@ -61,7 +61,7 @@ class CpuSharing:
         self._queue = os.open(directory / "queue", os.O_RDWR | os.O_CREAT)
         self._machine = os.open(directory / "machine", os.O_RDWR | os.O_CREAT)
         """Each test holds a lock on this file, which is exclusive if the test runs alone."""
-        self._gate = os.open(directory / "gate", os.O_RDWR | os.O_CREAT)
+        self._admission = os.open(directory / "admission", os.O_RDWR | os.O_CREAT)
         """Is locked while a worker waits for `_machine`, so that new tests cannot starve one that runs alone."""
         self._cores = len(os.sched_getaffinity(0))
         self._timed = False
@@ -77,7 +77,7 @@ class CpuSharing:
             os.setsid()
 
     def pytest_unconfigure(self) -> None:
-        for descriptor in (self._own, self._queue, self._machine, self._gate):
+        for descriptor in (self._own, self._queue, self._machine, self._admission):
             os.close(descriptor)
 
     @pytest.hookimpl(wrapper=True, tryfirst=True)
@@ -124,11 +124,11 @@ class CpuSharing:
         return self._clock() < self._turn_ends_at
 
     def _lock_machine(self, mode: int) -> None:
-        fcntl.flock(self._gate, fcntl.LOCK_EX)
+        fcntl.flock(self._admission, fcntl.LOCK_EX)
         try:
             fcntl.flock(self._machine, mode)
         finally:
-            fcntl.flock(self._gate, fcntl.LOCK_UN)
+            fcntl.flock(self._admission, fcntl.LOCK_UN)
 
     def _start(self, *, timed: bool) -> None:
         fcntl.flock(self._queue, fcntl.LOCK_EX)

@@ -382,6 +382,33 @@ def test_every_module_has_a_docstring() -> None:
     assert wrong == []
 
 
+OLD_WORDS = frozenset(
+    {"depot", "stock", "stocked", "gate", "gates", "seat", "seats", "seated", "deputy", "story", "stories"}
+)
+
+
+def names_defined_by(node: ast.AST) -> Iterator[str]:
+    """Yield the names that `node` defines. The fields of a class are assignments too."""
+    match node:
+        case ast.Name(id=name, ctx=ast.Store()) | ast.Attribute(attr=name, ctx=ast.Store()) | ast.arg(arg=name):
+            yield name
+        case ast.FunctionDef() | ast.AsyncFunctionDef() | ast.ClassDef():
+            yield node.name
+
+
+@shares_parsed_files
+def test_old_words_are_only_keys() -> None:
+    """ARCHITECTURE.md has the present word for each."""
+    wrong: list[str] = []
+    for path in files_of(*CODE_FOLDERS):
+        names = {path.stem, *(name for node in nodes_of(path) for name in names_defined_by(node))}
+        for name in sorted(names):
+            words = {word.lower() for word in re.findall(r"[A-Z]?[a-z]+|[A-Z]+(?![a-z])", name)}
+            if words & OLD_WORDS:
+                wrong.append(f"{name_of(path)}: {name}")
+    assert wrong == []
+
+
 def test_the_source_map_lists_every_directory() -> None:
     _, drawn, _ = (ROOT / "ARCHITECTURE.md").read_text().partition("### Source map")[2].split("```", 2)
     directories = {"api", "bin", *(path.parent.name for path in files_of(*PACKAGE_FOLDERS))}

@@ -117,10 +117,10 @@ class Agent:
             self.send(0, Acknowledge())
 
     def reconcile(self, directive: Directive) -> None:
-        gate, running, round = SlotPhase.AT_BARRIER, SlotPhase.RUNNING, directive.round
+        at_barrier, running, round = SlotPhase.AT_BARRIER, SlotPhase.RUNNING, directive.round
         if directive.phase is Phase.RUN:
-            seated = {seat.slot for seat in directive.assignments}
-            waiting = [s for s in self.slots if s.phase is gate and s.slot in seated]
+            placed = {assignment.slot for assignment in directive.assignments}
+            waiting = [s for s in self.slots if s.phase is at_barrier and s.slot in placed]
             self.report(
                 [
                     replace(s, phase=running, round=round, port=0, step=-1, fault=None, change=s.change + 1)
@@ -130,7 +130,7 @@ class Agent:
         elif directive.phase is Phase.ABORT:
             self.step += 1  # repeated failures without progress would end the job
             inside = [s for s in self.slots if s.phase is running]
-            self.report([replace(s, phase=gate, port=PORT, step=self.step, change=s.change + 1) for s in inside])
+            self.report([replace(s, phase=at_barrier, port=PORT, step=self.step, change=s.change + 1) for s in inside])
 
     def fail(self) -> None:
         """Report an exception in this agent's first rank."""

@@ -113,7 +113,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     joining.add_keys_argument(parser)
     # The pid of the agent that started this controller, for a single-node job or for failover.
     parser.add_argument("--owner", type=int, default=0, help=argparse.SUPPRESS)
-    parser.add_argument("--deputy", action="store_true", help=argparse.SUPPRESS)
+    parser.add_argument("--failover", action="store_true", help=argparse.SUPPRESS)
     parser.add_argument("--of-agent", action="store_true", help=argparse.SUPPRESS)  # an agent runs this command
     parser.add_argument("--of-step", nargs=2, help=argparse.SUPPRESS)  # the arguments of StepController
     parser.add_argument("--of-launch", nargs=2, help=argparse.SUPPRESS)  # `Launch.slots` and `Launch.arguments`
@@ -126,7 +126,7 @@ def main(args: argparse.Namespace) -> int:
     """Run the controller until the job ends, and return the job's exit code."""
     early_signals.before_end.add(let_trials_finish)
     joining.prepare_controller(args, os.environ)
-    if args.deputy:
+    if args.failover:
         return _take_over(args)
     try:
         chosen = configuration.load(args, os.environ, Path.cwd())
@@ -291,7 +291,7 @@ def _await_turn(
             acquire = functools.partial(Lease.acquire, directory.lock, who)
             lease = despite_outages(acquire, directory.path, settings.forming_timeout)
     except LeaseHeld as held:
-        is_failover = held.holder is not None and held.holder.deputy_in >= scheduled_attempt(os.environ.get)
+        is_failover = held.holder is not None and held.holder.failover_in >= scheduled_attempt(os.environ.get)
         yields = is_late and (held.holder is None or held.holder.who.startswith(HOLDER))
         if not (replaced_in or is_failover or yields):
             raise
@@ -332,7 +332,7 @@ def _take_over(args: argparse.Namespace) -> int:
     try:
         directory = RunDirectory.open(find_run_dir(os.environ, args.run_dir, job))
         attempt = directory.unfinished_attempt()
-        with Lease.acquire(directory.lock, f"deputy controller of job {job}", deputy_in=attempt) as lease:
+        with Lease.acquire(directory.lock, f"failover controller of job {job}", failover_in=attempt) as lease:
             if leader := live_leader(directory.path, attempt, now=lease.file_time):
                 text = f"controller incarnation {leader[1]} still writes to the run directory"
                 print_note("controller", f"this agent does not take over: {text}")
@@ -345,7 +345,7 @@ def _take_over(args: argparse.Namespace) -> int:
             args.plain_text, args.port = not endpoint.server_public, endpoint.port
             return _lead(args, None, job, directory, lease, is_running=True)
     except LeaseHeld as held:
-        if held.holder is None or not held.holder.deputy_in:  # otherwise another agent won the failover
+        if held.holder is None or not held.holder.failover_in:  # otherwise another agent won the failover
             print_note("controller", f"this agent cannot take over: {held}")
     except USER_ERRORS as error:
         print_note("controller", f"this agent cannot take over: {error}")
@@ -410,7 +410,7 @@ def _lead(
         attempt = directory.rotate_finished(end)
         return run(attempt)
     except Superseded:
-        if args.deputy or args.of_step:
+        if args.failover or args.of_step:
             return YIELDED if args.of_step else ExitCode.USAGE
     # This controller's parent treats an exit as the end of the job, so the process restarts and stands by.
     return os.execve(sys.executable, [sys.executable, *sys.orig_argv[1:]], {**os.environ, REPLACED_IN: str(attempt)})
@@ -457,14 +457,14 @@ def _run_controller(
             state_dir = Path(chosen.settings.ft_state_dir or directory.path)
             file = LimitsFile(state_dir, lambda text: logbook.line(LimitsEvent(text, level="warning")))
         series = joining.series_of(os.environ, job) if joining.serves_address(args, os.environ) else ""
-        element = array_element(os.environ, None if args.of_agent or args.deputy else args.job)
+        element = array_element(os.environ, None if args.of_agent or args.failover else args.job)
         options = ControllerOptions(
             job,
             attempt,
             _job_settings(args, chosen),
             args.agents,
             *where,
-            deputy=args.deputy or bool(args.of_step and args.agents > 1),
+            is_failover=args.failover or bool(args.of_step and args.agents > 1),
             signalled=signalled,
             sources=chosen.sources,
             past=past,
@@ -472,7 +472,7 @@ def _run_controller(
             changed=changed,
             node=find_node(os.environ),
             renew_lease=lease.renew,
-            identity=job_identity(directory, job, failover=args.deputy, series=series, element=element),
+            identity=job_identity(directory, job, failover=args.failover, series=series, element=element),
             check_allocation=functools.partial(check_no_kill, os.environ),
             check_requeue=functools.partial(check_requeue, os.environ),
         )

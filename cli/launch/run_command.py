@@ -177,7 +177,7 @@ def main(args: argparse.Namespace) -> int:
         takeover_delay_s=member.takeover_delay_s if member is not None else 0.0,
         requeue=(*PERDURE, "requeue", "--run-dir", str(member.registry.run_dir if member else run_dir)),
         other_jobs=member.other_jobs if member is not None else list[str],
-        deputy=() if place.alone else _controller_of(place, run_dir, "--deputy", "--owner", str(os.getpid())),
+        failover=() if place.alone else _controller_of(place, run_dir, "--failover", "--owner", str(os.getpid())),
         address=way.dialled(leads=leads),
         master_host=way.given_host,
         is_unnamed=way.is_unnamed or (member is not None and member.begins_attempt),

@@ -69,7 +69,7 @@ class RoundHistory(msgspec.Struct, eq=False):
     """The number of hot spares when all ranks had entered."""
     step: int = -1
     """The highest step that a rank reported with its fault or its return."""
-    story: str = ""
+    recovery: str = ""
     """The log line that describes the recovery into the next round."""
     phases: dict[str, float | None] = {}
     """The duration of each phase of that recovery, in milliseconds."""
@@ -357,7 +357,7 @@ class AttemptHistory:
                 self.ending_code = line.fields.get("code")
                 self.ending_reason = line.fields.get("reason")
         elif line.event == "recovered" and line.round and (before := self._by_index.get(line.round - 1)):
-            before.story, before.phases = line.text, line.fields.get("phases", {})
+            before.recovery, before.phases = line.text, line.fields.get("phases", {})
 
     @staticmethod
     def _add_to_round(

@@ -236,7 +236,7 @@ def _complete_rounds(history: AttemptHistory, reports: _Reports) -> None:
         failure = _failure(history, round, reports)
         if failure is not None:
             history.add(failure)
-            history.rank_faults += 0 if round.story else 1 + len(failure.companions)
+            history.rank_faults += 0 if round.recovery else 1 + len(failure.companions)
     if before is not None:
         history.phase = "aborting" if before.failure else "released" if before.completed else "running"
 

@@ -82,7 +82,7 @@ class LeaseHolder(msgspec.Struct, frozen=True):
     process: ProcessId
     since: float
     """When the lease was acquired, as a Unix time."""
-    deputy_in: int = 0
+    failover_in: int = msgspec.field(default=0, name="deputy_in")
     """If the holder is a failover controller started by an agent, the attempt that it continues; otherwise 0."""
     version: int = 1
 
@@ -132,12 +132,12 @@ class Lease:
         _held.add(self)
 
     @classmethod
-    def acquire(cls, path: Path, who: str, *, deputy_in: int = 0, wait: bool = False) -> "Lease":
+    def acquire(cls, path: Path, who: str, *, failover_in: int = 0, wait: bool = False) -> "Lease":
         """Acquire the lease. This takes ABANDONED_S if a lost node has left its lock.
 
         Args:
             who: The holder's name, for messages.
-            deputy_in: See `LeaseHolder`.
+            failover_in: See `LeaseHolder`.
             wait: Block until the current holder releases or abandons the lease.
 
         Raises:
@@ -145,7 +145,7 @@ class Lease:
             LeaseError: The file cannot be opened or locked.
         """
         while True:
-            lease = cls(path, LeaseHolder(who, socket.gethostname(), this_process(), time.time(), deputy_in))
+            lease = cls(path, LeaseHolder(who, socket.gethostname(), this_process(), time.time(), failover_in))
             try:
                 lease._take()
                 break

@@ -146,7 +146,7 @@ class _Blocks:
         is_last = round is history.latest
         if round.failure is not None:
             followed = "no round followed" if is_last else "not all ranks entered the next round"
-            return "ended", round.story or f"{'; '.join(_blamed(round.failure))}; {followed}"
+            return "ended", round.recovery or f"{'; '.join(_blamed(round.failure))}; {followed}"
         if round.completed is not None:
             return "ended", f"every rank returned at {_clock(round.completed)}"
         if not is_last and round.logged("rollback"):

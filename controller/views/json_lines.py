@@ -39,7 +39,7 @@ def encode_round(history: AttemptHistory, round: RoundHistory, incident: Inciden
             rank: {"slot": s.slot, "generation": s.generation, "life": s.generation, "pid": s.pid, "host": s.host}
             for rank, s in history.assignments(round).items()
         },
-        "story": round.story,
+        "story": round.recovery,
         "phases": _with_plan_ms(round.phases),
         "restart": restart_into(history, round),
         "resume": round.resume,

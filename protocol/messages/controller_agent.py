@@ -80,7 +80,7 @@ from ..skips import Skip, SkipOptions, SkipRange
 from ..training import TrainingScan
 from .log_line import LogLine
 
-PROTOCOL_VERSION = 10
+PROTOCOL_VERSION = 11
 """Raised when an older peer would misread a message. It ignores an added field, which must come last."""
 
 
@@ -345,7 +345,7 @@ class StopRequest(msgspec.Struct, frozen=True, tag="stop"):
     is_second: bool = False
 
 
-class InventoryPart(msgspec.Struct, frozen=True, tag="stock"):
+class InventoryPart(msgspec.Struct, frozen=True, tag="inventory"):
     """The list of checkpoints that this agent's checkpoint daemon has found.
 
     It covers the node's local tier and, if the daemon was chosen to scan them, the committed checkpoints. It is sent
@@ -467,7 +467,7 @@ class Directive(msgspec.Struct, frozen=True, tag="directive", omit_defaults=True
 
     round: int
     phase: Phase
-    assignments: tuple[SlotAssignment, ...] = msgspec.field(default=(), name="seats")
+    assignments: tuple[SlotAssignment, ...] = ()
     world_size: int = 0
     local_world_size: int = 0
     group_rank: int = 0
@@ -488,7 +488,7 @@ class Directive(msgspec.Struct, frozen=True, tag="directive", omit_defaults=True
     show: tuple[Slot, ...] = ()
     attempt_id: int = msgspec.field(default=0, name="epoch")
     resume: Resume | None = None
-    daemon_orders: DaemonOrders = msgspec.field(default=NO_ORDERS, name="depot")
+    daemon_orders: DaemonOrders = NO_ORDERS
     cancelled: tuple[SaveId, ...] = ()
     spills: tuple[int, ...] = ()
     is_local_failing: bool = False

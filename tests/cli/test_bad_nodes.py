@@ -63,7 +63,7 @@ def test_the_scripts_own_error_makes_a_node_bad_only_after_progress_without_it(t
     core = started(spares)
     fail_on(core, "n1", error="RuntimeError", message="RuntimeError: the tracker has no API key")
     if spares:
-        assert core.seats[2:] == ["n2/0", "n2/1"]
+        assert core.assigned[2:] == ["n2/0", "n2/1"]
         core.report("n0/0", step=step)
         core.stop_at_once(75, "the time limit")
     assert_avoided(core, tmp_path, capsys, nodes)
@@ -98,7 +98,7 @@ def test_a_requeue_does_not_avoid_nodes_that_have_stayed_silent_together(tmp_pat
     core = running_job(max_rank_faults=None)
     cut(core, "n1", "n2")
     core.wait()
-    core.gate("n0/0")
+    core.reach_barrier("n0/0")
     assert core.ending
     write_history(core, tmp_path)
     assert write_bad_nodes(tmp_path, core.state) == ""

@@ -112,7 +112,7 @@ def test_jobs_lists_a_node_whose_gpu_fails_now_and_then(tmp_path):
     text = "RuntimeError: CUDA error: unspecified launch failure"
     for step in (10, 20, 30):
         core.report("n0/0", step=step)
-        core.fault(core.seats[2], step=step, error="RuntimeError", message=text, device_error=DeviceError.POSSIBLE)
+        core.fault(core.assigned[2], step=step, error="RuntimeError", message=text, device_error=DeviceError.POSSIBLE)
         core.settle()
     core.stop_at_once(75, "the time limit")
     write_history(core, tmp_path)
@@ -128,11 +128,11 @@ def test_a_node_that_was_lost_and_has_trained_since_is_not_to_be_drained(tmp_pat
     core.silent("n1")
     core.settle()
     core.attach("n1")
-    core.gate("n1/0", "n1/1")
+    core.reach_barrier("n1/0", "n1/1")
     core.report("n0/0", step=50)
     core.silent("n2")
     core.settle()
-    assert "n1/0" in core.seats
+    assert "n1/0" in core.assigned
     core.report("n0/0", step=5000)
     write_history(core, tmp_path)
     main(["inspect", str(tmp_path)])

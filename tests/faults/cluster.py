@@ -16,7 +16,7 @@ from perdure.controller.journal.journal import read_records
 from perdure.controller.journal.replay import decode_entry, replay
 from perdure.protocol.host.signals import REPEAT_WINDOW_S
 
-from .harness import DEADLINE_S, Event, Job, Seats
+from .harness import DEADLINE_S, Assignments, Event, Job
 from .processes import Key, command_of, lives, processes_with, state_of
 
 STARTED = 'emit("started", generation=int(os.environ["PERDURE_GENERATION"]))\n'
@@ -144,12 +144,12 @@ def second_agent(job: Job, node: str) -> subprocess.Popen[bytes]:
         job.agents[node] = own
 
 
-def of_node(seats: Seats, node: str) -> set[int]:
+def of_node(assigned: Assignments, node: str) -> set[int]:
     """Return the ranks that run on `node`."""
-    return {rank for rank, each in seats.items() if each.slot.startswith(f"{node}/")}
+    return {rank for rank, each in assigned.items() if each.slot.startswith(f"{node}/")}
 
 
-def same_processes(before: Seats, job: Job) -> None:
+def same_processes(before: Assignments, job: Job) -> None:
     """Assert that all processes of `before` are alive and that no later round has started."""
     for rank, each in before.items():
         assert lives(each.key), f"rank {rank} (pid {each.pid}) is dead"

@@ -115,7 +115,7 @@ class Event:
         return self.pid, self.start
 
 
-Seats = dict[int, Event]
+Assignments = dict[int, Event]
 """Rank -> the event that its process recorded in one round."""
 
 
@@ -324,23 +324,23 @@ class Job:
                 found.append(each)
         return found
 
-    def rounds(self) -> dict[int, Seats]:
+    def rounds(self) -> dict[int, Assignments]:
         """Return the `entered` events by round and rank."""
-        found: dict[int, Seats] = {}
+        found: dict[int, Assignments] = {}
         for each in self.events("entered"):
             assert each.rank not in found.get(each.round, {}), self._explain(f"two processes entered as {each}")
             found.setdefault(each.round, {})[each.rank] = each
         return found
 
-    def wait_round(self, index: int, event: str = "entered", deadline_s: float = DEADLINE_S) -> Seats:
+    def wait_round(self, index: int, event: str = "entered", deadline_s: float = DEADLINE_S) -> Assignments:
         """Wait until all ranks of round `index` have recorded `event`."""
 
-        def seats() -> Seats | None:
+        def assigned() -> Assignments | None:
             found = {each.rank: each for each in self.events(event, round=index)}
             whole = found and len(found) == next(iter(found.values())).world
             return found if whole else None
 
-        return self.wait_for(seats, f"every rank to record {event!r} in round {index}", deadline_s)
+        return self.wait_for(assigned, f"every rank to record {event!r} in round {index}", deadline_s)
 
     def wait_event(self, event: str, deadline_s: float = DEADLINE_S, **wanted: object) -> Event:
         found = self.wait_for(lambda: self.events(event, **wanted), f"a trainer to record {event} {wanted}", deadline_s)
@@ -403,7 +403,9 @@ class Job:
 
     # ---- assertions ---------------------------------------------------------------------------------------------
 
-    def survivors(self, before: Seats, after: Seats, dead: Collection[int] = (), *, all_assigned: bool = True) -> int:
+    def survivors(
+        self, before: Assignments, after: Assignments, dead: Collection[int] = (), *, all_assigned: bool = True
+    ) -> int:
         """Assert that of the processes in `before`, exactly the ranks in `dead` have died. Return how many survive.
 
         With `all_assigned`, each survivor must also have a rank in `after`: the same rank, if the world size is
@@ -412,10 +414,10 @@ class Job:
         healthy = {rank: each for rank, each in before.items() if rank not in dead}
         for rank, each in healthy.items():
             assert lives(each.key), self._explain(f"rank {rank} (pid {each.pid}) was healthy and is dead")
-        seated = {each.key: rank for rank, each in after.items()}
+        placed = {each.key: rank for rank, each in after.items()}
         for rank, each in healthy.items() if all_assigned else ():
-            now = seated.get(each.key)
-            assert now is not None, self._explain(f"rank {rank} (pid {each.pid}) has no seat in the next round")
+            now = placed.get(each.key)
+            assert now is not None, self._explain(f"rank {rank} (pid {each.pid}) has no rank in the next round")
             assert now == rank or len(before) != len(after), self._explain(f"rank {rank} became rank {now}")
         for rank in dead:
             assert not lives(before[rank].key), self._explain(f"the old process of rank {rank} still lives")

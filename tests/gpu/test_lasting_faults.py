@@ -64,8 +64,8 @@ def start(launch_on_gpus, gpus, tmp_path):
 def await_training(job, after=-1):
     """Wait until a round later than `after` trains. Return its index, and the node of each rank."""
     (first, *_) = job.wait_for(lambda: [each for each in job.events("trains") if each.round > after], "new steps")
-    seats = job.wait_round(first.round, "trains")
-    return first.round, [seats[rank].slot.partition("/")[0] for rank in sorted(seats)]
+    assigned = job.wait_round(first.round, "trains")
+    return first.round, [assigned[rank].slot.partition("/")[0] for rank in sorted(assigned)]
 
 
 def stop(job):

@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
+from ..faults.built_in_parts import CALLBACKS, METHODS
 from ..faults.decorated_trainers import MODULES, PRELOADED
 from ..faults.framework_scripts import SCRIPTS
-from ..faults.stock_parts import CALLBACKS, METHODS
 from ..gpu.scripts import TorchtitanPopen
 from ..integrations.megatron.conftest import BridgePopen, environment, program
 from ..integrations.megatron.jobs import options
@@ -52,7 +52,7 @@ def test_wrapped_loaders_and_clocks_in_the_state_are_accepted(rehearse, monkeypa
     assert {"batch", "model", "optimizer"} <= set(report["compared"])
 
 
-STOCK_PARTS = {
+BUILT_IN_PARTS = {
     **{f"lightning-{name}": ("lightning_callbacks.py", {"callbacks": group}) for name, group in CALLBACKS.items()},
     **{f"peft-{name}": ("peft_methods.py", {"methods": group}) for name, group in METHODS.items()},
 }
@@ -60,10 +60,10 @@ STOCK_PARTS = {
 
 @pytest.mark.xdist_group("integrations")
 @pytest.mark.release
-@pytest.mark.parametrize("name", STOCK_PARTS)
-def test_stock_callbacks_and_peft_methods(rehearse, monkeypatch, name):
+@pytest.mark.parametrize("name", BUILT_IN_PARTS)
+def test_built_in_callbacks_and_peft_methods(rehearse, monkeypatch, name):
     monkeypatch.setattr(WarmPopen, "imports", (*WITH_TORCH, *PRELOADED))
-    script, given = STOCK_PARTS[name]
+    script, given = BUILT_IN_PARTS[name]
     rehearse("exact", SCRIPTS / script, steps=11, env={"SCRIPT_OPTIONS": json.dumps(given)})
 
 

@@ -107,9 +107,9 @@ class ScenarioPlayer:
         elif not job.round.assignments:
             lines.append(f"> {job.phase.value}")
         else:
-            generations, seated = job.round.generations, sorted(job.round.assignments.items())
-            seats = " ".join(f"{rank}={record.slot}.{generations[rank]}" for rank, record in seated)
-            lines.append(f"> {job.phase.value}, round {job.round.index}: {seats}")
+            generations, placed = job.round.generations, sorted(job.round.assignments.items())
+            assigned = " ".join(f"{rank}={record.slot}.{generations[rank]}" for rank, record in placed)
+            lines.append(f"> {job.phase.value}, round {job.round.index}: {assigned}")
         return lines
 
     def _readable(self, said: object) -> str:

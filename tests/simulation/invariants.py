@@ -43,7 +43,7 @@ def check_plan(world: World) -> None:
     assert sorted(round.assignments) == list(range(round.size))
     assert len(
         {(record.agent.process, record.slot, round.generations[rank]) for rank, record in round.assignments.items()}
-    ) == (round.size), "one process in two seats"
+    ) == (round.size), "one process with two ranks"
     rebuilt = RoundState(round.index, round.assignments, round.generations, round.times)
     for name in ("rank_of", "assignments_of", "ranks_on", "groups"):
         assert getattr(round, name) == getattr(rebuilt, name), f"{name} has kept something of the round before"

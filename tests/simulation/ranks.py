@@ -40,7 +40,7 @@ STEPS_PER_S = 10.0
 
 class Place(Enum):
     STARTING = "starting"
-    AT_BARRIER = "gate"
+    AT_BARRIER = "barrier"
     INSIDE = "inside"
     RETURNED = "returned"
     OUTSIDE = "outside"

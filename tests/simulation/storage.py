@@ -97,7 +97,7 @@ class Storage:
         if alone and self.bad_luck(0.3):
             self.local.pop(agent.node, None)
 
-    def stock_of(self, node: str) -> tuple[SaveReport, ...]:
+    def inventory_of(self, node: str) -> tuple[SaveReport, ...]:
         local = [
             SaveReport(save, SaveEvent.WRITTEN, Tier.LOCAL, rank, node, self.sizes[save], 1000, digest_of(save, rank))
             for save, ranks in self.local.get(node, {}).items()
@@ -189,12 +189,12 @@ class SimDaemon:
         self._orders = NO_ORDERS
         self._pending: set[AnOrder] = set()
         self._answered: set[AnOrder] = set()
-        agent.clock.after(storage.chance.choice((0.05, 0.5, 3.0)) if storage.troubled else 0.05, self._take_stock)
+        agent.clock.after(storage.chance.choice((0.05, 0.5, 3.0)) if storage.troubled else 0.05, self._report_inventory)
 
-    def _take_stock(self) -> None:
+    def _report_inventory(self) -> None:
         if self._agent.alive:
             address = f"tcp://{self._agent.node}"
-            self._agent.push(InventoryPart(address, self._storage.stock_of(self._agent.node)))
+            self._agent.push(InventoryPart(address, self._storage.inventory_of(self._agent.node)))
 
     def order(self, orders: DaemonOrders) -> None:
         self._orders = orders

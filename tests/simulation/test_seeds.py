@@ -79,17 +79,19 @@ def test_inspect_shows_every_round_of_every_job() -> None:
             assert encode_round(history, round)
             assert list(history.assignments(round)) == list(range(round.world_size)), f"seed {seed}"
         if history.rounds:
-            seats = {rank: seat.slot for rank, seat in history.assignments(history.rounds[-1]).items()}
-            assert seats == {rank: record.slot for rank, record in job.state.round.assignments.items()}, f"seed {seed}"
+            assigned = {rank: assignment.slot for rank, assignment in history.assignments(history.rounds[-1]).items()}
+            assert assigned == {rank: record.slot for rank, record in job.state.round.assignments.items()}, (
+                f"seed {seed}"
+            )
         goodput = build_model([history], history.last).goodput
         assert sum(goodput.seconds.values()) == pytest.approx(history.last - history.began), f"seed {seed}"
 
 
 def test_fast_path_for_reports_does_not_change_the_trace(monkeypatch: pytest.MonkeyPatch) -> None:
     seeds = range(FIRST, FIRST + 30)
-    stories = [run_seed(seed, tracing=True).script() for seed in seeds]
+    scripts = [run_seed(seed, tracing=True).script() for seed in seeds]
     monkeypatch.setattr(intake, "_take_quickly", intake.take)
-    assert [run_seed(seed, tracing=True).script() for seed in seeds] == stories
+    assert [run_seed(seed, tracing=True).script() for seed in seeds] == scripts
 
 
 def test_same_seed_gives_the_same_trace() -> None:

@@ -224,8 +224,10 @@ def run_case(kind: Kind, seed: int, *, troubled: bool = False, tracing: bool = F
             (owner.run_troubled_attempt if troubled else owner.run_attempt)()
     except AssertionError as error:
         command = f"python -m tests.simulation.wrong_results {kind.name} {seed}{' troubled' if troubled else ''}"
-        story = "\n".join(world.script() for world in owner.worlds)
-        raise AssertionError(f"{kind.name} {seed}, attempt {len(owner.worlds)}: {error}\n{command}\n{story}") from error
+        script = "\n".join(world.script() for world in owner.worlds)
+        raise AssertionError(
+            f"{kind.name} {seed}, attempt {len(owner.worlds)}: {error}\n{command}\n{script}"
+        ) from error
     return owner
 
 

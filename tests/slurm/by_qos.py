@@ -30,7 +30,7 @@ def test_a_job_is_requeued_once_whatever_the_mode_of_its_qos(submit_waiting, mod
     job = submit_waiting(f"--partition={partition} --qos={qos}")
     (job.folder / "finish").touch()
     slurm(*preempt)
-    assert end_after(job, restarts=1) == (state, 1), job.story()
+    assert end_after(job, restarts=1) == (state, 1), job.describe()
 
 
 def test_a_job_that_excludes_a_node_keeps_slurms_mark_and_runs_once_more(submit_waiting):  # noqa: F811
@@ -41,5 +41,5 @@ def test_a_job_that_excludes_a_node_keeps_slurms_mark_and_runs_once_more(submit_
     (job.run_dir / "bad-nodes").write_text(f"{node}\n")
     (job.folder / "finish").touch()
     slurm(*preempt)
-    assert end_after(job, restarts=2) == ("COMPLETED", 2), job.story()
+    assert end_after(job, restarts=2) == ("COMPLETED", 2), job.describe()
     assert job.slurm_state()["ExcNodeList"] == node

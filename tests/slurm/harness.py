@@ -86,7 +86,7 @@ class SlurmJob:
 
     # ---- observing the job --------------------------------------------------------------------------------------
 
-    def story(self) -> str:
+    def describe(self) -> str:
         """Return the job's Slurm state and output, for failure messages."""
         output = self.output.read_text() if self.output.exists() else "no output"
         return f"job {self.id}: {self.slurm_state()}\n{output}"
@@ -95,26 +95,26 @@ class SlurmJob:
         fields = slurm("scontrol", "show", "job", "--oneliner", self.id).split()
         return dict(field.split("=", 1) for field in fields if "=" in field)
 
-    def seats(self, round: int, attempt: int = 1) -> dict[int, dict[str, Any]]:
+    def ranks(self, round: int, attempt: int = 1) -> dict[int, dict[str, Any]]:
         """Return the events that the ranks recorded on entering `round`, by rank."""
         path = self.folder / "events"
         lines = path.read_text().split("\n")[:-1] if path.exists() else []  # complete lines only
         reported = [json.loads(line) for line in lines]
         return {
-            seat["rank"]: seat
-            for seat in reported
-            if seat["round"] == round and int(seat["SLURM_RESTART_COUNT"] or 0) + 1 == attempt
+            each["rank"]: each
+            for each in reported
+            if each["round"] == round and int(each["SLURM_RESTART_COUNT"] or 0) + 1 == attempt
         }
 
     def wait_round(self, round: int, size: int, attempt: int = 1) -> dict[int, dict[str, Any]]:
         """Wait until `round` has world size `size` and all its ranks have entered. Return their events."""
 
         def complete() -> bool:
-            seats = self.seats(round, attempt)
-            return sorted(seats) == list(range(size)) and all(seat["world"] == size for seat in seats.values())
+            ranks = self.ranks(round, attempt)
+            return sorted(ranks) == list(range(size)) and all(each["world"] == size for each in ranks.values())
 
-        until(complete, lambda: f"round {round} with {size} ranks; {self.story()}")
-        return self.seats(round, attempt)
+        until(complete, lambda: f"round {round} with {size} ranks; {self.describe()}")
+        return self.ranks(round, attempt)
 
     def endpoint(self) -> dict[str, Any]:
         return self._json("endpoint.json")
@@ -147,7 +147,7 @@ class SlurmJob:
 
     def wait_end(self) -> tuple[str, str]:
         """Wait for the job to end. Return its Slurm state and its exit code as `code:signal`."""
-        until(lambda: self.slurm_state()["JobState"] in OVER, lambda: f"the end; {self.story()}")
+        until(lambda: self.slurm_state()["JobState"] in OVER, lambda: f"the end; {self.describe()}")
         state = self.slurm_state()
         return state["JobState"], state["ExitCode"]
 

@@ -108,6 +108,6 @@ def preempted(job):
     urgent = slurm("sbatch", "--parsable", "--partition=hi", "--nodes=4", "--exclusive", "-o/dev/null", "--wrap=true")
     try:
         yield
-        until(lambda: int(job.slurm_state()["Restarts"]) > restarts, job.story)
+        until(lambda: int(job.slurm_state()["Restarts"]) > restarts, job.describe)
     finally:
         slurm("scancel", urgent.strip())

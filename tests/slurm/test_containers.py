@@ -27,11 +27,11 @@ def test_the_guides_job_is_requeued_on_a_host_without_perdure(env, tmp_path):
     (job.folder / "train.py").write_text(TRAINER.read_text())
     with submitted_in_container(job, env, nodes=1, nproc=1, arguments=[str(job.folder)]):
         job.wait_round(0, size=1)
-        (warning,) = until(lambda: job.log("allocation"), job.story)
+        (warning,) = until(lambda: job.log("allocation"), job.describe)
         assert job.id in run_in_the_operators_shell(job, env, "perdure status $JOB")
         job.let_rank_exit(0, ExitCode.REQUEUE)
         job.wait_round(0, size=1, attempt=2)
-        assert job.finish() == ("COMPLETED", "0:0"), job.story()
+        assert job.finish() == ("COMPLETED", "0:0"), job.describe()
     assert warning["text"] == Mentions("scontrol", "drains")
     assert "the container" not in job.notes + job.output.read_text()
 

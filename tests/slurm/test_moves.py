@@ -34,10 +34,10 @@ def steps_of(job, rank):
 
 def wait_for(job, condition):
     def holds():
-        assert not job.verdict(), job.story()
+        assert not job.verdict(), job.describe()
         return condition()
 
-    return until(holds, job.story, WITHIN_S)
+    return until(holds, job.describe, WITHIN_S)
 
 
 def perdure(job, *words):
@@ -59,12 +59,12 @@ def leave_two_nodes(job, gpus):
     wait_for(job, lambda: any(REASON in line["text"] for line in job.log("node_health")))
     seen = len(steps_of(job, 0))
     wait_for(job, lambda: len(steps_of(job, 0)) > seen + 2)
-    assert len(job.log("planned")) == 1, job.story()
+    assert len(job.log("planned")) == 1, job.describe()
     perdure(job, "set", "preventive_moves=all")
     wait_for(job, lambda: steps_of(job, 0)[-2][1] != "n0")
 
     (job.folder / "last-step").touch()
-    assert job.wait_end() == ("COMPLETED", "0:0"), job.story()
+    assert job.wait_end() == ("COMPLETED", "0:0"), job.describe()
 
 
 def check_views(job):

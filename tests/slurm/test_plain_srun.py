@@ -35,14 +35,14 @@ def test_a_step_with_a_task_per_rank_survives_losing_the_controllers_node(batch)
     line = f'{NO_LOCKS} {SRUN} --nodelist=n1,n2 --nodes=2 --ntasks=4 --ntasks-per-node=2 perdure run -- "$@"'
     options = "--nodelist=n[0-2]", "--nodes=3", "--ntasks-per-node=2", "--no-kill"
     job = batch(line, *options, active_world_size=2, takeover_timeout=3, respawn="false")
-    assert [seat["PERDURE_SLOT"] for _, seat in sorted(job.wait_round(0, size=2).items())] == ["n1.0/0", "n1.1/1"]
-    until(lambda: job.log("running"), job.story)
+    assert [each["PERDURE_SLOT"] for _, each in sorted(job.wait_round(0, size=2).items())] == ["n1.0/0", "n1.1/1"]
+    until(lambda: job.log("running"), job.describe)
     try:
         kill_node("n1")
         slurm("scontrol", "update", "nodename=n1", "state=down", "reason=lost")
-        assert {seat["SLURMD_NODENAME"] for seat in job.wait_round(1, size=2).values()} == {"n2"}
+        assert {each["SLURMD_NODENAME"] for each in job.wait_round(1, size=2).values()} == {"n2"}
         # For the tasks of a failed node, srun returns 0 in Slurm 22.05, and 1 in 24.11.
-        assert job.finish() in (("COMPLETED", "0:0"), ("FAILED", "1:0")), job.story()
+        assert job.finish() in (("COMPLETED", "0:0"), ("FAILED", "1:0")), job.describe()
         assert job.verdict()["code"] == 0
         (lost,) = job.log("node_lost")
         assert "node n1 is lost with 2 agents" in lost["text"]
@@ -84,15 +84,15 @@ def test_the_last_of_two_steps_releases_an_allocation_without_a_batch_node(batch
         pytest.skip("the nodes of this cluster are not daemons on this machine")
     text = f"for n in n1 n2; do mkdir $n; {SRUN} -N1 -n1 -w $n perdure run -- python {TRAINER} $n & done; wait"
     job = batch(text, "--nodelist=n[0-2]", "--nodes=3", "--no-kill", respawn="false")
-    until(lambda: len(list(job.folder.glob("n?/events"))) == 2, job.story)
+    until(lambda: len(list(job.folder.glob("n?/events"))) == 2, job.describe)
     try:
         kill_node("n0")
         slurm("scontrol", "update", "nodename=n0", "state=down", "reason=lost")
         (job.folder / "n1" / "finish").touch()
-        until(lambda: "n1" not in slurm("squeue", "-h", "--steps", "-j", job.id, "-o", "%N"), job.story)
+        until(lambda: "n1" not in slurm("squeue", "-h", "--steps", "-j", job.id, "-o", "%N"), job.describe)
         assert job.slurm_state()["JobState"] == "RUNNING"
         (job.folder / "n2" / "finish").touch()
-        until(lambda: job.slurm_state()["JobState"] in ("COMPLETING", "CANCELLED"), job.story)
+        until(lambda: job.slurm_state()["JobState"] in ("COMPLETING", "CANCELLED"), job.describe)
     finally:
         heal(["n0"])
 
@@ -157,18 +157,18 @@ def test_the_elements_of_an_array_train_on_when_a_spare_and_then_the_controllers
 
     def cancel(element):
         slurm("scancel", f"{job.id}_{element}")
-        until(lambda: not slurm("squeue", "--noheader", f"--jobs={job.id}_{element}").strip(), job.story)
+        until(lambda: not slurm("squeue", "--noheader", f"--jobs={job.id}_{element}").strip(), job.describe)
 
     for element in range(4):
-        until(lambda count=element + 1: len(job.log("agent")) >= count, job.story)
+        until(lambda count=element + 1: len(job.log("agent")) >= count, job.describe)
         (job.folder / f"joined-{element}").touch()
-    until(lambda: len(trains(0)) == 2, job.story)
+    until(lambda: len(trains(0)) == 2, job.describe)
     cancel(max(set("123") - set(trains(0))))
-    assert not [*job.log("planned"), *job.log("stopping")], job.story()
+    assert not [*job.log("planned"), *job.log("stopping")], job.describe()
     cancel(0)
     if "0" in trains(0):
-        until(lambda: len(trains(1)) == 2, job.story)
+        until(lambda: len(trains(1)) == 2, job.describe)
     (job.folder / "finish").touch()
-    assert until(job.verdict, job.story)["code"] == 0, job.story()
-    assert "stop it first" not in job.story()
-    until(lambda: not slurm("squeue", "--noheader", f"--jobs={job.id}").strip(), job.story)
+    assert until(job.verdict, job.describe)["code"] == 0, job.describe()
+    assert "stop it first" not in job.describe()
+    until(lambda: not slurm("squeue", "--noheader", f"--jobs={job.id}").strip(), job.describe)

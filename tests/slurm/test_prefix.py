@@ -46,7 +46,7 @@ def test_a_job_stops_and_is_requeued_through_a_prefix_on_a_host_without_perdure(
     job.wait_round(0, size=1)
 
     advice = f"scontrol update JobId={job.id} Requeue=1"
-    until(lambda: advice in job.output.read_text(), job.story)
+    until(lambda: advice in job.output.read_text(), job.describe)
     slurm(*advice.split())
 
     slurm("scancel", "--batch", "--signal=USR1", job.id)  # the signal before the time limit
@@ -54,7 +54,7 @@ def test_a_job_stops_and_is_requeued_through_a_prefix_on_a_host_without_perdure(
     with preempted(job):
         pass
     job.wait_round(0, size=1, attempt=3)
-    assert job.finish() == ("COMPLETED", "0:0"), job.story()
+    assert job.finish() == ("COMPLETED", "0:0"), job.describe()
     output = job.output.read_text()
     assert re.findall(r"STOPPING .*?(SIG\w+)", output) == ["SIGUSR1", "SIGTERM"], output
     assert output.count("refuse to requeue") == 1
@@ -70,4 +70,4 @@ def test_a_step_without_slurms_variables_names_them_instead_of_its_size(enter, t
 
 def test_a_job_on_the_host_warns_that_slurm_will_not_requeue_it(submit):
     job = submit(options=("--nodes=1", "--no-requeue"), ranks=1)
-    until(lambda: any(f"JobId={job.id} Requeue=1" in line["text"] for line in job.log("allocation")), job.story)
+    until(lambda: any(f"JobId={job.id} Requeue=1" in line["text"] for line in job.log("allocation")), job.describe)

@@ -78,8 +78,8 @@ def training(tmp_path, submitted=submitted_plainly, **environ):
     try:
         with submitted(job, user_environment() | FAST_LOSS | environ, nodes=2, nproc=1, arguments=[str(job.folder)]):
             job.wait_round(0, size=2)
-            assert job.slurm_state()["NodeList"] == "n[0-2]", job.story()
-            until(lambda: job.log("running"), job.story)
+            assert job.slurm_state()["NodeList"] == "n[0-2]", job.describe()
+            until(lambda: job.log("running"), job.describe)
             yield job
     finally:
         heal(["n1"])
@@ -90,14 +90,14 @@ def wait_for_requeue(job, count=1):
         state = job.slurm_state()
         return state["Restarts"] == str(count) or state["JobState"] in ("COMPLETED", "FAILED")
 
-    until(has_ended, job.story)
-    assert job.slurm_state()["Restarts"] == str(count), job.story()
+    until(has_ended, job.describe)
+    assert job.slurm_state()["Restarts"] == str(count), job.describe()
 
 
 def kill_step(job, attempt):
     """Do what srun does to its step, once the attempt has begun."""
     job.wait_round(0, size=2, attempt=attempt)
-    until((job.run_dir / "step" / "begun").exists, job.story)
+    until((job.run_dir / "step" / "begun").exists, job.describe)
     steps = (line.split() for line in slurm("squeue", "-h", "--steps", "-j", job.id, "-o", "%i %j").splitlines())
     slurm("scancel", *(step for step, name in steps if step[-1].isdecimal() and name != "perdure-release"))
 
@@ -106,7 +106,7 @@ def test_a_training_that_has_lost_a_node_is_completed(tmp_path):
     with training(tmp_path) as job:
         slurm("scontrol", "update", "nodename=n1", "state=down", "reason=health check")
         job.wait_round(1, size=2)
-        assert job.finish() == ("COMPLETED", "0:0"), job.story()
+        assert job.finish() == ("COMPLETED", "0:0"), job.describe()
         assert "no-kill" not in job.output.read_text()
 
 
@@ -117,10 +117,10 @@ def test_a_node_that_reboots_in_time_costs_a_requeue_and_no_other_node_is_blamed
         job.wait_round(1, size=2)
         boot_node("n1")
         wait_for_requeue(job)
-        assert job.slurm_state()["ExcNodeList"] in ("(null)", "n1"), job.story()
+        assert job.slurm_state()["ExcNodeList"] in ("(null)", "n1"), job.describe()
         job.wait_round(0, size=2, attempt=2)
-        assert job.finish() == ("COMPLETED", "0:0"), job.story()
-        assert "retry 1 of 2" in job.output.read_text(), job.story()
+        assert job.finish() == ("COMPLETED", "0:0"), job.describe()
+        assert "retry 1 of 2" in job.output.read_text(), job.describe()
 
 
 @pytest.mark.parametrize(
@@ -130,11 +130,11 @@ def test_a_step_that_is_killed_again_and_again_ends_the_job(tmp_path, submitted)
     with training(tmp_path, submitted, PERDURE_NUM_JOB_RETRIES_ON_FAILURE="1", PERDURE_RESPAWN="false") as job:
         attempt = 1
         while job.slurm_state()["JobState"] != "FAILED":
-            assert attempt <= 3, job.story()
+            assert attempt <= 3, job.describe()
             kill_step(job, attempt)
             attempt += 1
-            until(lambda: job.seats(0, attempt) or job.slurm_state()["JobState"] == "FAILED", job.story)  # noqa: B023
-        assert "num_job_retries_on_failure=1" in job.verdict()["reason"], job.story()
+            until(lambda: job.ranks(0, attempt) or job.slurm_state()["JobState"] == "FAILED", job.describe)  # noqa: B023
+        assert "num_job_retries_on_failure=1" in job.verdict()["reason"], job.describe()
         assert job.slurm_state()["ExcNodeList"] == "(null)"
 
 
@@ -143,7 +143,7 @@ def test_a_job_that_slurm_ends_is_requeued_at_its_time_limit_but_not_if_cancelle
     script = tmp_path / "job.sh"
     script.write_text("#!/bin/bash\ntrap : TERM\nsleep 600\nperdure requeue --exit-code 75\n")
     job = submit(script=script, options=("--nodes=1", "--requeue", "--time=10"))
-    until(lambda: "sleep 600 " in job.left(), job.story)
+    until(lambda: "sleep 600 " in job.left(), job.describe)
     if is_cancelled:
         slurm("scancel", job.id)
         assert job.wait_end()[0] == "CANCELLED"
@@ -160,10 +160,12 @@ def test_a_job_that_a_preemption_ends_is_requeued_unless_it_was_cancelled_in_its
     options = ("--nodes=2", "--exclusive", "--requeue", "--partition=ca")
     preempted, cancelled = (submit(script=script, options=options) for _ in range(2))
     for job in (preempted, cancelled):
-        until(lambda: "sleep 600 " in job.left(), job.story)  # noqa: B023
+        until(lambda: "sleep 600 " in job.left(), job.describe)  # noqa: B023
     slurm("sbatch", "--partition=hi", "--nodes=4", "--exclusive", "--output=/dev/null", "--wrap=true")
-    began = until(lambda: re.fullmatch("2.*", cancelled.slurm_state().get("PreemptTime", "")), cancelled.story)[0]
-    until(lambda: datetime.now().isoformat(timespec="seconds") > began, cancelled.story)  # Slurm counts whole seconds
+    began = until(lambda: re.fullmatch("2.*", cancelled.slurm_state().get("PreemptTime", "")), cancelled.describe)[0]
+    until(
+        lambda: datetime.now().isoformat(timespec="seconds") > began, cancelled.describe
+    )  # Slurm counts whole seconds
     slurm("scancel", cancelled.id)
     assert cancelled.wait_end()[0] == "CANCELLED"
     wait_for_requeue(preempted)
@@ -187,7 +189,7 @@ def end_after(job, restarts):
         is_final = state["JobState"] in (*OVER, "PREEMPTED") or int(state["Restarts"]) > restarts
         return is_final and (state["JobState"], int(state["Restarts"]))
 
-    return until(outcome, job.story)
+    return until(outcome, job.describe)
 
 
 @pytest.mark.parametrize(
@@ -211,7 +213,7 @@ def test_a_stop_or_a_completion_ends_a_job_that_was_once_preempted(tmp_path, lon
             (job.folder / "finish").touch()
         else:
             subprocess.run(["perdure", "stop", job.run_dir], env=user_environment(), check=True, timeout=150)
-        assert end_after(job, restarts=1) == (state, 1), job.story()
+        assert end_after(job, restarts=1) == (state, 1), job.describe()
 
 
 WAITS_FOR_PREEMPTION = """\
@@ -234,7 +236,7 @@ def submit_waiting(submit, tmp_path, long_grace):
         header = "\n".join(f"#SBATCH {each}" for each in directives)
         script.write_text(WAITS_FOR_PREEMPTION.format(directives=header) + then)
         job = submit(script=script, options=("--open-mode=append",))
-        until((job.folder / "waits-0").exists, job.story)
+        until((job.folder / "waits-0").exists, job.describe)
         return job
 
     return start
@@ -252,7 +254,7 @@ def test_each_kind_of_job_is_requeued_once_for_a_preemption(submit_waiting, dire
         job = submit_waiting(*directives)
         with preempted(job):
             (job.folder / "finish").touch()
-        assert end_after(job, restarts=1) == ("COMPLETED", 1), job.story()
+        assert end_after(job, restarts=1) == ("COMPLETED", 1), job.describe()
     finally:
         slurm("scontrol", "update", "PartitionName=ca", "State=UP")
 
@@ -264,9 +266,9 @@ def test_a_preempted_job_that_slurm_would_not_requeue_is_requeued(submit_waiting
     with preempted(job):
         (job.folder / "finish").touch()
         if "-p lo" in directives:  # Slurm does not signal that component
-            until(lambda: job.slurm_state().get("PreemptTime", "").startswith("2"), job.story)
+            until(lambda: job.slurm_state().get("PreemptTime", "").startswith("2"), job.describe)
             slurm("scancel", "--signal=TERM", f"{job.id}+0.0")
-    assert end_after(job, restarts=1) in [("COMPLETED", 1), ("PREEMPTED", 1)], job.story()
+    assert end_after(job, restarts=1) in [("COMPLETED", 1), ("PREEMPTED", 1)], job.describe()
 
 
 @pytest.mark.release
@@ -275,7 +277,7 @@ def test_a_job_is_not_held_after_many_preemptions(submit_waiting):
     for restarts in range(1, 7):  # MaxBatchRequeue is 5
         with preempted(job):
             pass
-        until((job.folder / f"waits-{restarts}").exists, job.story)
+        until((job.folder / f"waits-{restarts}").exists, job.describe)
 
 
 def test_a_script_that_continues_after_a_preemption_is_requeued_before_its_next_stage(submit_waiting):
@@ -293,7 +295,7 @@ def test_a_preempted_job_avoids_its_bad_nodes(submit_waiting):
     (job.run_dir / "bad-nodes").write_text(f"{node}\n")
     with preempted(job):
         pass
-    until((job.folder / "waits-1").exists, job.story)
+    until((job.folder / "waits-1").exists, job.describe)
     assert job.slurm_state()["ExcNodeList"] == node != job.slurm_state()["NodeList"]
 
 
@@ -302,19 +304,19 @@ def test_a_preempted_job_is_requeued_once_although_slurmctld_is_away_at_its_end(
     job = submit_waiting("-p gr")
     (job.folder / "pause").touch()
     with preempted(job):
-        until((job.folder / "signalled").exists, job.story)
+        until((job.folder / "signalled").exists, job.describe)
         (job.folder / "finish").touch()
         with slurmctld_away():
             (job.folder / "pause").unlink()
             until(lambda: "slurmctld does not answer" in job.output.read_text(), job.output.read_text)
-    assert end_after(job, restarts=1) == ("COMPLETED", 1), job.story()
+    assert end_after(job, restarts=1) == ("COMPLETED", 1), job.describe()
 
 
 def test_a_container_job_whose_script_is_signalled_too_is_not_requeued(tmp_path):
     with training(tmp_path, submitted_in_container) as job:
-        until((job.run_dir / "step" / "begun").exists, job.story)
+        until((job.run_dir / "step" / "begun").exists, job.describe)
         slurm("scancel", "--full", "--signal=TERM", job.id)
-        assert job.wait_end()[0] == "FAILED", job.story()
+        assert job.wait_end()[0] == "FAILED", job.describe()
         assert job.slurm_state()["Restarts"] == "0"
 
 
@@ -324,8 +326,8 @@ def test_a_job_does_not_wait_for_a_lost_task_or_give_up_on_slurmctld(tmp_path):
         boot_node("n1", new_kernel=False)
         job.wait_round(1, size=2)
         job.let_rank_exit(0, 75)
-        until(lambda: "cancelling step" in job.output.read_text(), job.story)
-        until(lambda: "Job step aborted" in job.output.read_text(), job.story)
+        until(lambda: "cancelling step" in job.output.read_text(), job.describe)
+        until(lambda: "Job step aborted" in job.output.read_text(), job.describe)
         with slurmctld_away():
             until(lambda: "slurmctld does not answer" in job.output.read_text(), job.output.read_text)
         wait_for_requeue(job)
@@ -337,21 +339,21 @@ def test_a_step_whose_tasks_have_further_commands_is_not_cancelled(tmp_path):
         kill_node("n1")
         job.wait_round(1, size=2)
         (job.folder / "finish").touch()
-        until(lambda: len(list(job.folder.glob("after-*"))) == 2, job.story)
+        until(lambda: len(list(job.folder.glob("after-*"))) == 2, job.describe)
         assert "cancelling" not in job.output.read_text()
         (job.folder / "leave").touch()
         slurm("scontrol", "update", "nodename=n1", "state=down", "reason=lost")
-        assert job.wait_end() == ("COMPLETED", "0:0"), job.story()
+        assert job.wait_end() == ("COMPLETED", "0:0"), job.describe()
 
 
 def test_a_job_with_spares_warns_of_an_allocation_without_no_kill(tmp_path):
     with training(tmp_path, submitted_with("#SBATCH --no-kill", "#SBATCH")) as job:
-        until(lambda: any("--no-kill" in line["text"] for line in job.log("allocation")), job.story)
+        until(lambda: any("--no-kill" in line["text"] for line in job.log("allocation")), job.describe)
 
 
 @pytest.mark.parametrize("submitted", VARIANTS)
 def test_the_ranks_get_all_cpus_of_their_nodes(tmp_path, submitted):
     with training(tmp_path, submitted) as job:
         cpus = slurm("sinfo", "-h", "-n", "n0", "-o", "%c").split()[0]
-        assert job.seats(0)[0]["pid"] in processes(SLURM_CPUS_ON_NODE=cpus), job.story()
+        assert job.ranks(0)[0]["pid"] in processes(SLURM_CPUS_ON_NODE=cpus), job.describe()
         assert "srun: " not in job.output.read_text()

@@ -41,11 +41,11 @@ IN_PLACE = {"respawn": "false", "granularity": "rank", "min_world_size": 1}
 def test_a_job_runs_to_its_end(submit: Callable[..., SlurmJob]) -> None:
     """One task on each node, several ranks in each."""
     job = submit(ranks=2, respawn="false")
-    seats = job.wait_round(0, size=8)
-    assert [seats[rank]["PERDURE_SLOT"] for rank in range(8)] == [f"{node}/{i}" for node in NODES for i in (0, 1)]
-    assert [seats[rank]["SLURMD_NODENAME"] for rank in range(8)] == [node for node in NODES for _ in (0, 1)]
-    assert [seats[rank]["LOCAL_RANK"] for rank in range(8)] == ["0", "1"] * 4
-    assert {seat["LOCAL_WORLD_SIZE"] for seat in seats.values()} == {"2"}
+    assigned = job.wait_round(0, size=8)
+    assert [assigned[rank]["PERDURE_SLOT"] for rank in range(8)] == [f"{node}/{i}" for node in NODES for i in (0, 1)]
+    assert [assigned[rank]["SLURMD_NODENAME"] for rank in range(8)] == [node for node in NODES for _ in (0, 1)]
+    assert [assigned[rank]["LOCAL_RANK"] for rank in range(8)] == ["0", "1"] * 4
+    assert {each["LOCAL_WORLD_SIZE"] for each in assigned.values()} == {"2"}
     assert job.finish() == ("COMPLETED", "0:0")
     assert job.verdict()["code"] == 0
     assert "srun" not in job.output.read_text()
@@ -57,13 +57,13 @@ def test_one_task_for_each_rank(submit: Callable[..., SlurmJob]) -> None:
     nodes = slurm("scontrol", "show", "hostnames", job.slurm_state()["NodeList"]).split()
     assert [before[rank]["PERDURE_SLOT"] for rank in range(4)] == [f"{node}.{i}/{i}" for node in nodes for i in (0, 1)]
     assert [before[rank]["LOCAL_RANK"] for rank in range(4)] == ["0", "1", "0", "1"]
-    assert {seat["LOCAL_WORLD_SIZE"] for seat in before.values()} == {"2"}
+    assert {each["LOCAL_WORLD_SIZE"] for each in before.values()} == {"2"}
 
     os.kill(before[1]["pid"], signal.SIGKILL)
     after = job.wait_round(1, size=3)
-    assert {seat["pid"] for seat in after.values()} == {before[rank]["pid"] for rank in (0, 2, 3)}
-    alone = [seat for seat in after.values() if seat["SLURMD_NODENAME"] == nodes[0]]
-    assert [(seat["LOCAL_RANK"], seat["LOCAL_WORLD_SIZE"]) for seat in alone] == [("0", "1")]
+    assert {each["pid"] for each in after.values()} == {before[rank]["pid"] for rank in (0, 2, 3)}
+    alone = [each for each in after.values() if each["SLURMD_NODENAME"] == nodes[0]]
+    assert [(each["LOCAL_RANK"], each["LOCAL_WORLD_SIZE"]) for each in alone] == [("0", "1")]
     assert job.finish() == ("COMPLETED", "0:0")
 
 
@@ -76,9 +76,9 @@ def test_a_generated_batch_script_runs(submit: Callable[..., SlurmJob], tmp_path
     script = tmp_path / "job.sbatch"
     script.write_text(made.stdout)
     job = submit(script=script, ranks=1)
-    seats = job.wait_round(0, size=1)
+    assigned = job.wait_round(0, size=1)
     assert job.slurm_state()["NumNodes"] == "2"
-    assert job.finish() == ("COMPLETED", "0:0"), seats
+    assert job.finish() == ("COMPLETED", "0:0"), assigned
 
     refused = subprocess.run([*command, "--nodes=99", "--", "true"], capture_output=True, text=True, timeout=60)
     assert refused.returncode == 78
@@ -106,7 +106,7 @@ def test_a_generated_script_runs_the_validated_job(submit: Callable[..., SlurmJo
     file.write_text("soft_timeout = 5\n")
 
     job = submit(script=script, ranks=2, config=file, exit_interval=1, hard_timeout=70)
-    seats = job.wait_round(0, size=2)
+    assigned = job.wait_round(0, size=2)
     assert slurm("squeue", "-h", "-j", job.id, "-o", "%j|%k").strip() == f"my run|{comment}"
     given = {line["text"].rpartition(" (")[0] for line in job.log("setting") if "(default)" not in line["text"]}
     assert given == {
@@ -119,9 +119,9 @@ def test_a_generated_script_runs_the_validated_job(submit: Callable[..., SlurmJo
     }
     assert "ignoring PERDURE_EXIT_INTERVAL" in job.output.read_text()
 
-    os.kill(seats[1]["pid"], signal.SIGKILL)
+    os.kill(assigned[1]["pid"], signal.SIGKILL)
     assert job.wait_end()[0] == "FAILED"
-    assert job.seats(1) == {}, "the job must not continue on one node"
+    assert job.ranks(1) == {}, "the job must not continue on one node"
 
 
 def test_the_doctor_checks_all_nodes_and_reports_differences(tmp_path: Path) -> None:
@@ -147,7 +147,7 @@ def test_rank_0_is_killed(submit: Callable[..., SlurmJob]) -> None:
     before = job.wait_round(0, size=8)
     os.kill(before[0]["pid"], signal.SIGKILL)
     after = job.wait_round(1, size=7)
-    assert {seat["pid"] for seat in after.values()} == {before[rank]["pid"] for rank in range(1, 8)}
+    assert {each["pid"] for each in after.values()} == {before[rank]["pid"] for rank in range(1, 8)}
     assert job.finish() == ("COMPLETED", "0:0")
 
 
@@ -165,21 +165,21 @@ def test_hot_spares_replace_a_lost_node(submit: Callable[..., SlurmJob], slurm_k
         pytest.skip("the nodes of this cluster are not daemons on this machine")
     job = submit(active_world_size=6, respawn="false")
     before = job.wait_round(0, size=6)
-    assert {seat["SLURMD_NODENAME"] for seat in before.values()} == {"n0", "n1", "n2"}
+    assert {each["SLURMD_NODENAME"] for each in before.values()} == {"n0", "n1", "n2"}
     try:
         kill_node("n1")
         after = job.wait_round(1, size=6)
         if slurm_knows:
             slurm("scontrol", "update", "nodename=n1", "state=down", "reason=lost")
-            until(lambda: job.slurm_state()["NumNodes"] == "3", job.story)
+            until(lambda: job.slurm_state()["NumNodes"] == "3", job.describe)
             assert job.slurm_state()["JobState"] == "RUNNING"
         assert [after[rank]["SLURMD_NODENAME"] for rank in range(6)] == ["n0", "n0", "n3", "n3", "n2", "n2"]
         assert [after[rank]["pid"] for rank in (0, 1, 4, 5)] == [before[rank]["pid"] for rank in (0, 1, 4, 5)]
         (job.folder / "finish").touch()
-        until(lambda: job.slurm_state()["JobState"] != "RUNNING", job.story)
+        until(lambda: job.slurm_state()["JobState"] != "RUNNING", job.describe)
         slurm("scontrol", "update", "nodename=n1", "state=down", "reason=lost")  # until then, the job is COMPLETING
         assert job.wait_end() == ("COMPLETED", "0:0")
-        assert job.seats(2) == {}
+        assert job.ranks(2) == {}
         assert ("srun still waits" in job.output.read_text()) is not slurm_knows
     finally:
         heal(list(NODES))
@@ -192,26 +192,26 @@ def test_the_job_survives_losing_the_controllers_node_twice(submit: Callable[...
     tasks = ("--ntasks-per-node=2", "--cpus-per-task=4")
     job = submit(options=tasks, ranks=1, active_world_size=4, respawn="false", takeover_timeout=3)
     rounds = [job.wait_round(0, size=4)]
-    until(lambda: job.log("running"), job.story)
+    until(lambda: job.log("running"), job.describe)
     try:
         kill_node("n0")
         rounds.append(job.wait_round(1, size=4))
         slurm("scontrol", "update", "nodename=n0", "state=down", "reason=lost")
-        until(lambda: job.slurm_state()["NumNodes"] == "3", job.story)
+        until(lambda: job.slurm_state()["NumNodes"] == "3", job.describe)
         assert job.slurm_state()["JobState"] == "RUNNING"
 
         # n1 is first in line, but on a busy machine a later node may be faster. n3 has only hot spares.
         (leads,) = [node for node in NODES if job.endpoint()["process"][1] in processes(SLURMD_NODENAME=node)]
         kill_node(leads)
-        until(lambda: job.endpoint()["incarnation"] == 3, job.story)
+        until(lambda: job.endpoint()["incarnation"] == 3, job.describe)
         rounds.append(job.wait_round(1 if leads == "n3" else 2, size=4))
-        places = [" ".join(seats[rank]["SLURMD_NODENAME"] for rank in range(4)) for seats in rounds]
+        places = [" ".join(assigned[rank]["SLURMD_NODENAME"] for rank in range(4)) for assigned in rounds]
         assert places == ["n0 n0 n1 n1", "n2 n2 n1 n1", "n2 n2 n1 n1".replace(leads, "n3")]
-        seen = {(rank, seat["SLURMD_NODENAME"], seat["pid"]) for seats in rounds for rank, seat in seats.items()}
+        seen = {(rank, each["SLURMD_NODENAME"], each["pid"]) for assigned in rounds for rank, each in assigned.items()}
         assert len(seen) == len({each[:2] for each in seen}), "surviving ranks must keep their processes"
         (job.folder / "finish").touch()
         # Until Slurm notices that the node is lost, it waits for the job to end there.
-        until(lambda: job.slurm_state()["JobState"] in ("COMPLETING", "CANCELLED"), job.story)
+        until(lambda: job.slurm_state()["JobState"] in ("COMPLETING", "CANCELLED"), job.describe)
         assert job.verdict()["code"] == 0
     finally:
         heal(list(NODES))
@@ -222,16 +222,16 @@ def test_the_controller_is_killed(submit: Callable[..., SlurmJob]) -> None:
     """Training is not affected. The controller is restarted and handles later faults."""
     job = submit(**IN_PLACE)
     before = job.wait_round(0, size=8)
-    until(lambda: job.log("running"), job.story)
+    until(lambda: job.log("running"), job.describe)
     os.kill(job.endpoint()["process"][1], signal.SIGKILL)
-    until(lambda: job.endpoint()["incarnation"] == 2, job.story)
-    until(lambda: len([line for line in job.log("agent") if "is back" in line["text"]]) == 4, job.story)
-    assert job.seats(0) == before
-    assert job.seats(1) == {}
+    until(lambda: job.endpoint()["incarnation"] == 2, job.describe)
+    until(lambda: len([line for line in job.log("agent") if "is back" in line["text"]]) == 4, job.describe)
+    assert job.ranks(0) == before
+    assert job.ranks(1) == {}
 
     os.kill(before[7]["pid"], signal.SIGKILL)
     after = job.wait_round(1, size=7)
-    assert {seat["pid"] for seat in after.values()} == {before[rank]["pid"] for rank in range(7)}
+    assert {each["pid"] for each in after.values()} == {before[rank]["pid"] for rank in range(7)}
     assert job.finish() == ("COMPLETED", "0:0")
     assert job.endpoint()["incarnation"] == 2
 
@@ -269,16 +269,16 @@ def test_preempted_jobs_are_requeued_and_resume(submit: Callable[..., SlurmJob],
     with_grace = submit(*trainer, options=tasks, ranks=1, save="ckpt", save_interval=10, preempt_time=8, **IN_PLACE)
     at_once.wait_round(0, size=2)
     own.wait_round(0, size=1)
-    until(lambda: with_grace.log("checkpoint"), with_grace.story)
+    until(lambda: with_grace.log("checkpoint"), with_grace.describe)
     slurm("srun", "--partition=hi", "--nodes=4", "--exclusive", "true")
 
     own.wait_round(0, size=1, attempt=2)
     assert own.finish() == ("COMPLETED", "0:0")
     at_once.wait_round(0, size=2, attempt=2)
     assert at_once.finish() == ("COMPLETED", "0:0")
-    until(lambda: with_grace.slurm_state()["Restarts"] == "1", with_grace.story)
+    until(lambda: with_grace.slurm_state()["Restarts"] == "1", with_grace.describe)
     # Until the next controller starts, the log is still that of the first attempt.
-    until(lambda: any("resumes from" in line["text"] for line in with_grace.log("running")), with_grace.story)
+    until(lambda: any("resumes from" in line["text"] for line in with_grace.log("running")), with_grace.describe)
     reported = (with_grace.run_dir / "attempt-1" / "perdure.log").read_text()
     [step] = re.findall(r"all ranks stop after step (\d+)", reported)
     assert with_grace.log("running")[0]["text"].endswith(f"resumes from step {step}")
@@ -293,14 +293,14 @@ def test_only_the_third_sigterm_to_the_controller_of_a_batch_job_forces_its_end(
     never_stops = never_stops.replace("round.checkpointer.due(step)", "step == 10")
     settings = {"save": "ckpt", "save_interval": 10, "preempt_time": 3000}
     job = submit("python", "-c", never_stops, options=("--nodes=1",), ranks=1, **settings)
-    until(lambda: job.log("checkpoint"), job.story)
+    until(lambda: job.log("checkpoint"), job.describe)
     for is_handled in (lambda: job.log("stop_step"), lambda: "only a third one" in job.output.read_text()):
         os.kill(job.endpoint()["process"][1], signal.SIGTERM)
-        until(is_handled, job.story)
+        until(is_handled, job.describe)
         time.sleep(REPEAT_WINDOW_S)  # an earlier signal would be a duplicate
         assert not job.log("ending")
     os.kill(job.endpoint()["process"][1], signal.SIGTERM)
-    assert job.wait_end() == ("FAILED", "143:0"), job.story()
+    assert job.wait_end() == ("FAILED", "143:0"), job.describe()
 
 
 def test_a_suspended_job_continues_and_ends_with_its_slurm_step(submit: Callable[..., SlurmJob]) -> None:
@@ -309,12 +309,12 @@ def test_a_suspended_job_continues_and_ends_with_its_slurm_step(submit: Callable
         options=("--nodes=2",), ranks=1, takeover_timeout=4, num_job_retries_on_failure=0, **limits, **IN_PLACE
     )
     before = job.wait_round(0, size=2)
-    until(lambda: job.log("running"), job.story)
+    until(lambda: job.log("running"), job.describe)
     slurm("scontrol", "suspend", job.id)
     frozen = time.monotonic()
     until(lambda: time.monotonic() > frozen + 9, "longer than all limits")
     slurm("scontrol", "resume", job.id)
-    until(lambda: [line for line in job.log("frozen") if "this agent" in line["text"]], job.story)
+    until(lambda: [line for line in job.log("frozen") if "this agent" in line["text"]], job.describe)
     os.kill(before[0]["pid"], signal.SIGKILL)
     assert job.wait_round(1, size=1)[0]["pid"] == before[1]["pid"], "the suspension must not cost a process"
     assert job.endpoint()["incarnation"] == 1
@@ -358,7 +358,7 @@ def train(round):
     trainer = f"import os, sys, time, perdure\nfrom pathlib import Path{train}perdure.resilient(train)()"
     array = submit("python", "-c", trainer, options=("--nodes=1", "--array=1-2"), ranks=1, own_run_dir=False)
 
-    until(lambda: slurm("scontrol", "show", "job", array.id).count("JobState=COMPLETED") == 2, array.story)
+    until(lambda: slurm("scontrol", "show", "job", array.id).count("JobState=COMPLETED") == 2, array.describe)
     assert slurm("scontrol", "show", "job", array.id).count("Restarts=1") == 1
 
 
@@ -389,7 +389,7 @@ train()
     options = {"options": ("--nodes=1", "--array=1-5%1"), "script": script, "ranks": 1, "own_run_dir": False}
     array = submit("python", "-c", trainer, save=tmp_path / "saves", **options)
 
-    until(lambda: not slurm("squeue", "--noheader", f"--jobs={array.id}"), array.story, within_s=400)
+    until(lambda: not slurm("squeue", "--noheader", f"--jobs={array.id}"), array.describe, within_s=400)
     output = array.output.read_text()
     assert re.findall(r"element (\d) resumes: (\w+)", output) == [("1", "False"), ("2", "True"), ("4", "True")]
     assert output.count(f"continuing the unfinished training of array element {array.id}_1") == 1
@@ -401,8 +401,8 @@ train()
 def test_a_heterogeneous_job_is_one_world(submit: Callable[..., SlurmJob]) -> None:
     more = (":", "--nodes=2", "--ntasks-per-node=2", "--cpus-per-task=4", "--no-kill")
     job = submit(options=("--nodes=1", *more), ranks=1, respawn="false")
-    seats = job.wait_round(0, size=5)
-    places = [(seats[rank]["LOCAL_RANK"], seats[rank]["LOCAL_WORLD_SIZE"]) for rank in range(5)]
+    assigned = job.wait_round(0, size=5)
+    places = [(assigned[rank]["LOCAL_RANK"], assigned[rank]["LOCAL_WORLD_SIZE"]) for rank in range(5)]
     assert places == [("0", "1"), ("0", "2"), ("1", "2"), ("0", "2"), ("1", "2")]
     assert job.finish() == ("COMPLETED", "0:0")
 
@@ -420,11 +420,11 @@ def test_a_warning_signal_can_be_ignored_and_scancel_ends_the_job(submit: Callab
     """A trainer may want to handle the warning signal itself."""
     job = submit(options=("--nodes=2",), respawn="false", exit_signal_handler="false")
     before = job.wait_round(0, size=4)
-    until(lambda: job.log("running"), job.story)
+    until(lambda: job.log("running"), job.describe)
     slurm("scancel", "--signal=USR1", f"{job.id}.0")
     slurm("scancel", "--batch", "--signal=USR1", job.id)
-    until(lambda: job.log("notice"), job.story)
-    alive = {seat["pid"] for seat in before.values()}
+    until(lambda: job.log("notice"), job.describe)
+    alive = {each["pid"] for each in before.values()}
     assert alive <= set(processes(SLURM_JOB_ID=job.id))
     assert job.endpoint()["incarnation"] == 1
 
@@ -455,7 +455,7 @@ def test_a_failing_job_is_requeued_until_its_retries_are_used_up(submit: Callabl
     train = "def train(round):\n    round.ping(1)\n    raise ValueError('a broken device')"
     trainer = ("python", "-c", f"import perdure\n{train}\nperdure.resilient(train)()")
     job = submit(*trainer, options=("--nodes=1",), ranks=1, num_in_job_restarts=0, num_job_retries_on_failure=1)
-    assert job.wait_end() == ("FAILED", "90:0"), job.story()
+    assert job.wait_end() == ("FAILED", "90:0"), job.describe()
     assert job.slurm_state()["Restarts"] == "1"
     assert "forwarding SIGTERM" not in job.output.read_text()
     assert "not requeuing: retried 1 time without progress" in job.verdict()["cause"]
@@ -469,7 +469,7 @@ def test_a_requeue_avoids_the_node_whose_rank_keeps_dying(submit: Callable[..., 
     trainer = ("python", "-c", f"import os, perdure\n{train}\nperdure.resilient(train)()")
     settings = {"min_world_size": 2, "num_in_job_restarts": 1, "network_interface": "lo"}
     job = submit(*trainer, options=("--nodes=2", "--exclude=n2"), ranks=1, **settings)
-    assert job.wait_end() == ("COMPLETED", "0:0"), job.story()
+    assert job.wait_end() == ("COMPLETED", "0:0"), job.describe()
     state = job.slurm_state()
     assert (state["Restarts"], state["NodeList"]) == ("1", "n[0,3]")
 
@@ -488,7 +488,7 @@ def test_a_step_without_slurm_commands_survives_its_batch_node_and_is_requeued(s
     script.write_text(made.replace("\nset -u\n", f"\nset -u\nPATH={host_path}\n"))
     job = submit(script=script, ranks=1)
     job.wait_round(0, size=1)
-    until(lambda: job.log("running"), job.story)
+    until(lambda: job.log("running"), job.describe)
     try:
         kill_node("n0")
         slurm("scontrol", "update", "nodename=n0", "state=down", "reason=lost")
@@ -497,7 +497,7 @@ def test_a_step_without_slurm_commands_survives_its_batch_node_and_is_requeued(s
         job.wait_round(0, size=1, attempt=2)
         assert (job.run_dir / f"release-{job.id}-0.taken").exists()
         job.let_rank_exit(0, 16)
-        assert job.wait_end() == ("FAILED", "16:0"), job.story()
+        assert job.wait_end() == ("FAILED", "16:0"), job.describe()
     finally:
         heal(["n0"])
 
@@ -523,10 +523,10 @@ def test_the_gpt_example_recovers_from_losing_rank_0(submit: Callable[..., Slurm
     plan = job.folder / "plan.toml"
     plan.write_text('[[fault]]\nkind = "sigkill"\nrank = 0\nstep = 12')
     perdure = Path(sys.executable).with_name("perdure")
-    until(job.run_dir.exists, job.story)
+    until(job.run_dir.exists, job.describe)
     broken = subprocess.run([perdure, "chaos", plan, "--run-dir", job.run_dir], capture_output=True, text=True)
     assert "1 of 1 diagnosed correctly" in broken.stdout, broken.stderr
-    assert job.wait_end() == ("COMPLETED", "0:0"), job.story()
+    assert job.wait_end() == ("COMPLETED", "0:0"), job.describe()
     output = job.output.read_text()
     assert len(job.log("recovered")) == 1
     steps = [(int(step), int(round)) for step, round in re.findall(r"step=(\d+) loss=\S+ round=(\d+)", output)]

@@ -21,9 +21,9 @@ NAMES = ("SLURMD_NODENAME", "SLURM_RESTART_COUNT", "PERDURE_SLOT", "LOCAL_RANK",
 def tell(round: perdure.Round) -> None:
     """Record the rank assignment. A single small append is atomic."""
     environment = {name: os.environ.get(name) for name in NAMES}
-    seat = {"round": round.index, "rank": round.rank, "world": round.world_size, "pid": os.getpid(), **environment}
+    entered = {"round": round.index, "rank": round.rank, "world": round.world_size, "pid": os.getpid(), **environment}
     descriptor = os.open(FOLDER / "events", os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC, 0o600)
-    os.write(descriptor, json.dumps(seat).encode() + b"\n")
+    os.write(descriptor, json.dumps(entered).encode() + b"\n")
     os.close(descriptor)
 
 

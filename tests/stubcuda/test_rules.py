@@ -200,13 +200,13 @@ import ctypes
 
 default, side = torch.cuda.current_stream(), torch.cuda.Stream()
 pinned = torch.zeros(1, dtype=torch.int32).pin_memory()
-gate = ctypes.c_int32.from_address(pinned.data_ptr())
+flag = ctypes.c_int32.from_address(pinned.data_ptr())
 
 def is_wrong(writer, reader, *, waits, other_kernels=0):
     # Both streams begin at once. The reader first has `other_kernels` to run.
     written, read, other = torch.zeros(3, 1, device="cuda")
     torch.cuda.synchronize()
-    assert ctypes.CDLL("libcuda.so.1").cuStreamWaitValue32_v2(None, ctypes.byref(gate), gate.value + 1, 0) == 0
+    assert ctypes.CDLL("libcuda.so.1").cuStreamWaitValue32_v2(None, ctypes.byref(flag), flag.value + 1, 0) == 0
     side.wait_stream(default)
     with torch.cuda.stream(writer):
         written.fill_(1)
@@ -216,7 +216,7 @@ def is_wrong(writer, reader, *, waits, other_kernels=0):
         for _ in range(other_kernels):
             other.add_(1)
         read.copy_(written)
-    gate.value += 1
+    flag.value += 1
     torch.cuda.synchronize()
     return read.item() != 1
 

@@ -68,7 +68,7 @@ class ControllerHost:
                 context.do(context.machine.abandoned(int(ExitCode.CONTROLLER_LOST), over, time.monotonic()))
             else:  # also if Slurm cannot be asked: the lease and the attempt number keep an orphan from another attempt
                 # This host may have several addresses, so advertise the one that the other hosts already use.
-                await self._keep((*context.options.deputy, "--advertise", context.link.address), lambda _: None)
+                await self._keep((*context.options.failover, "--advertise", context.link.address), lambda _: None)
         finally:
             # A failover controller that lost to another controller has exited before the end of the job.
             self._ran_last_controller = self.job_ended

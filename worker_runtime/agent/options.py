@@ -64,7 +64,7 @@ class AgentOptions:
     """The command that requeues the Slurm job."""
     other_jobs: Callable[[], list[str]] = list[str]
     """Returns the other jobs that still run in the Slurm allocation. Blocks."""
-    deputy: tuple[str, ...] = ()
+    failover: tuple[str, ...] = ()
     """The command of the failover controller; empty if this agent never starts one."""
     address: str = ""
     """The controller's `tcp://host:port`, if the agent joins by address instead of through the run directory."""

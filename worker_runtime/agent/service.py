@@ -122,7 +122,7 @@ def _new_machine(options: AgentOptions) -> AgentMachine:
         options.first_index,
         is_unmodified=options.is_unmodified,
         is_framework_detected=options.is_framework_detected,
-        order=options.order if options.deputy else None,
+        order=options.order if options.failover else None,
         evictable=options.evictable,
         in_batch_job=is_batch_job(options.environ),
         directories=job_directories(options),

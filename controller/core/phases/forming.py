@@ -83,15 +83,15 @@ def start_when_complete(job: JobState) -> bool:
     if job.roster.agents_not_lost() >= max(job.expected, 1) and unstored_attempts.end_if_limit_was_passed(job):
         return True
     if job.awaits_reconnection or not _is_complete(job):
-        job.disarm(Timer.STOCK)  # this timer runs only while nothing else is missing
+        job.disarm(Timer.INVENTORY)  # this timer runs only while nothing else is missing
         return False
     if _end_if_function_not_called(job):
         return True
     if _durable_tier_unknown(job):
-        job.disarm(Timer.STOCK)
+        job.disarm(Timer.INVENTORY)
         return job.is_due(Timer.FORMING) and _end_without_scan(job)
     if job.diagnoses.awaited_directories and not job.is_due(Timer.FORMING):  # the read has a deadline of its own
-        job.disarm(Timer.STOCK)
+        job.disarm(Timer.INVENTORY)
         return False
     if not _inventories_done(job):
         return False
@@ -152,11 +152,11 @@ def _inventories_done(job: JobState) -> bool:
     missing = job.roster.without_inventory
     if not job.keeps_saves or not (missing or orders.committers(job)):
         return True
-    if not job.has_waited(Timer.STOCK, INVENTORY_TIMEOUT_S) and not job.is_due(Timer.FORMING):
+    if not job.has_waited(Timer.INVENTORY, INVENTORY_TIMEOUT_S) and not job.is_due(Timer.FORMING):
         return False
     # An outage of the storage explains the delay and may pass, so it extends the wait until `forming_timeout`.
     if job.now < job.timers.get(Timer.FORMING, -math.inf) and directories.storage_outage(job):
-        job.arm(Timer.STOCK, INVENTORY_TIMEOUT_S)
+        job.arm(Timer.INVENTORY, INVENTORY_TIMEOUT_S)
         return False
     if missing:
         give_up_inventories(job)
@@ -183,7 +183,7 @@ def _begin(job: JobState) -> bool:
         return True
     leftovers.log_once(job)
     sizing.discount_partial_segments(job)
-    job.disarm(Timer.STOCK, Timer.FORMING, Timer.ENOUGH)
+    job.disarm(Timer.INVENTORY, Timer.FORMING, Timer.ENOUGH)
     # The wait for processes is over, so planning must not begin another one.
     job.arm(Timer.RESPAWN, 0.0)
     job.move(JobPhase.PLANNING)

@@ -55,7 +55,7 @@ class Timer(str, Enum):
     """End of `elastic_wait` for more ranks than the first round needs."""
     PREVIEW = "preview"
     """End of `elastic_wait` for more agents, before any process is started."""
-    STOCK = "stock"
+    INVENTORY = "stock"
     """Deadline for agents to report their checkpoint inventories."""
     ENTRY = "entry"
     """Deadline for ranks to enter the round."""

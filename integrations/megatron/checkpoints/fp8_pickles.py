@@ -20,7 +20,7 @@ from ....protocol.patching.patches import Patches, imported_value
 
 ALLOW_PICKLES = "NVTE_ALLOW_UNSAFE_PICKLE_EXTRA_STATE"
 EXTRA_STATE = "transformer_engine.pytorch._extra_state"
-GATE = "should_load_extra_state_pickle"
+PICKLE_CHECK = "should_load_extra_state_pickle"
 OPTIONAL_INTERNALS = ("_extra_state", "_load_from_bytes", "_rebuild_tensor_v2", "_utils")
 RECIPES = "transformer_engine.common.recipe"
 """The classes of this module only describe a recipe. They differ between versions."""
@@ -38,8 +38,8 @@ def accepting_delayed_scaling() -> Generator[None]:
     """Accept that state within the block, unless the user has given `ALLOW_PICKLES` a value."""
     extra_state = sys.modules.get(EXTRA_STATE)
     with Patches() as patches:
-        if ALLOW_PICKLES not in os.environ and hasattr(extra_state, GATE):
-            patches.wrap(extra_state, GATE, _should_load, also_in=("transformer_engine",))
+        if ALLOW_PICKLES not in os.environ and hasattr(extra_state, PICKLE_CHECK):
+            patches.wrap(extra_state, PICKLE_CHECK, _should_load, also_in=("transformer_engine",))
         yield
 
 

@@ -40,7 +40,7 @@ def local_part(rank: int, placements: list[Any], mesh_shape: tuple[int, ...], fu
 
 
 @pytest.fixture
-def seat() -> Iterator[Any]:
+def as_rank() -> Iterator[Any]:
     """Act as one rank in a fake world of four, whose collectives do nothing."""
 
     def take(rank: int) -> Any:
@@ -69,7 +69,7 @@ def placed(local: torch.Tensor, mesh: Any, placements: list[Any], full: torch.Te
     ],
 )
 @pytest.mark.parametrize("source", ["perdure", "dcp"])
-def test_dtensors_of_a_mesh_of_four(tmp_path: Path, seat: Any, placements: list[Any], source: str) -> None:
+def test_dtensors_of_a_mesh_of_four(tmp_path: Path, as_rank: Any, placements: list[Any], source: str) -> None:
     small = torch.ones(1, 10)
     if source == "dcp":
         with warnings.catch_warnings(action="ignore"):
@@ -83,7 +83,7 @@ def test_dtensors_of_a_mesh_of_four(tmp_path: Path, seat: Any, placements: list[
         last = {"w": parts[2], **whole({"small": small})}
         digests.append(write_shard(tmp_path / committed_name(SAVE.step), 2, 3, last))
     for rank in range(4):
-        mesh = seat(rank)
+        mesh = as_rank(rank)
         expected = {name: local_part(rank, placements, (2, 2), full) for name, full in (("w", FULL), ("small", small))}
         state: dict[str, Any] = {"step": 0}
         for name, full in (("w", FULL), ("small", small)):
@@ -97,9 +97,9 @@ def test_dtensors_of_a_mesh_of_four(tmp_path: Path, seat: Any, placements: list[
         assert state["step"] == 3
 
 
-def test_tensors_that_cannot_be_filled_are_refused(tmp_path: Path, seat: Any) -> None:
+def test_tensors_that_cannot_be_filled_are_refused(tmp_path: Path, as_rank: Any) -> None:
     digest = write_shard(tmp_path / committed_name(SAVE.step), 0, 1, {"w": part(FULL, 0, 0, 7)})
-    mesh = seat(0)
+    mesh = as_rank(0)
     state = {"w": placed(torch.zeros_like(FULL), mesh, [Replicate(), Partial()], FULL)}
     with pytest.raises(StateMismatch, match=r"'w' has the placement"):
         restore(state, resume_of([digest], durable=True), ShardLocations(save=tmp_path))
@@ -148,12 +148,12 @@ def test_a_conversion_may_lose_only_precision(tmp_path: Path, saved: Any, dtype:
             load(tmp_path, state, trust=True)
 
 
-def test_a_shard_is_converted(tmp_path: Path, seat: Any) -> None:
+def test_a_shard_is_converted(tmp_path: Path, as_rank: Any) -> None:
     with warnings.catch_warnings(action="ignore"):
         dcp.save({"w": FULL}, checkpoint_id=tmp_path, no_dist=True)
     placements = [Shard(0), Shard(1)]
     expected = local_part(3, placements, (2, 2), FULL).half()
-    state = {"w": placed(torch.zeros_like(expected), seat(3), placements, FULL)}
+    state = {"w": placed(torch.zeros_like(expected), as_rank(3), placements, FULL)}
     load(tmp_path, state, trust=True)
     assert torch.equal(state["w"].to_local(), expected)
 

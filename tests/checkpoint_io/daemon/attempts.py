@@ -38,7 +38,7 @@ class Attempt(SavingHarness):
         if starts:
             self.arrive()
         if self.phase is JobPhase.RUNNING:
-            self.enter(*self.seats)
+            self.enter(*self.assigned)
             self.obey()
 
     @property
@@ -51,7 +51,7 @@ class Attempt(SavingHarness):
     def step(self):
         return self.resumed[0] if self.resumed else 0
 
-    def take_stock(self, agent):
+    def report_inventory(self, agent):
         durable, local = durable_inventory(self.daemon), local_inventory(self.daemon)
         scan = training.combined(self.daemon, durable.training, local.training)
         self.do(InventoryReceived(agent, "tcp://n0", (*durable.reports, *local.reports), training=scan))
@@ -81,5 +81,5 @@ class Attempt(SavingHarness):
 
     def exit_with(self, code):
         self.state.end(code, "the test ends it")
-        self.take_stock("n0")
+        self.report_inventory("n0")
         self.obey()

@@ -39,7 +39,7 @@ def test_trainings_on_one_node_resume_only_their_own_checkpoints(first, second):
     Attempt(first).train(5).exit_with(0)
     other = Attempt(second)
     assert other.step == 0
-    other.take_stock("n0")  # as after a failover
+    other.report_inventory("n0")  # as after a failover
     other.restart("n0/1")
     assert other.step == 0
     other.train(1, 2, 3)
@@ -136,11 +136,11 @@ def test_the_job_waits_for_the_directory_that_its_script_names():
     assert Attempt(None, trainer_save_dir="b").step == 0
     job = Attempt(None, starts=False)
     job.attach()
-    job.take_stock("n0")
+    job.report_inventory("n0")
     job.do(ScriptConfigured({"trainer_save_dir": "a"}, ()))
-    job.gate(*job.states)
+    job.reach_barrier(*job.states)
     assert job.phase is JobPhase.FORMING
-    job.take_stock("n0")
+    job.report_inventory("n0")
     assert (job.step, Attempt("a").step) == (5, 5)
 
 

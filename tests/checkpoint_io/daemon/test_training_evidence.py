@@ -73,9 +73,9 @@ def test_a_node_without_the_mount_does_not_start_a_new_training():
     Attempt("a").train(10, 15)
     job = Attempt("a", starts=False)
     job.attach()
-    job.take_stock("n0")
+    job.report_inventory("n0")
     job.do(InventoryReceived("n0", "tcp://n0", (), training=replace(training.scan_home(job.daemon), stored=None)))
-    job.gate(*job.states)
+    job.reach_barrier(*job.states)
     assert job.step == 15
 
 
@@ -91,10 +91,10 @@ def test_a_later_function_with_another_directory_starts_anew(directory, step):
         job = Attempt(None, starts=False)
         job.attach()
         job.do(ScriptConfigured({"trainer_save_dir": "base"}, ()))
-        job.take_stock("n0")
+        job.report_inventory("n0")
         job.do(InventoryReceived("n0", "tcp://n0", shards, training=training.scan_home(job.daemon)))
-        job.gate(*job.states)
-        job.enter(*job.seats)
+        job.reach_barrier(*job.states)
+        job.enter(*job.assigned)
         job.obey()
         return job
 

@@ -101,7 +101,7 @@ def test_the_controller_of_the_batch_script_follows_the_move(volume, tmp_path):
         job.submit(options=("--nodes=1",), ranks=1, respawn="false")
         job.wait_round(0, size=1)
         slurm("scancel", "--signal=TERM", f"{job.id}.0")  # only the tasks, as in a preemption
-        assert job.wait_end() == ("FAILED", "143:0"), job.story()
+        assert job.wait_end() == ("FAILED", "143:0"), job.describe()
     finally:
         job.clean_up()
     assert "restarting it" not in job.output.read_text()

@@ -134,7 +134,7 @@ class CoreHarness:
         state = self.states[slot] = msgspec.structs.replace(state, change=state.change + 1, **changes)
         return self.do(Reported(AgentName(slot.split("/")[0]), (state,)))
 
-    def gate(self, *slots: str) -> None:
+    def reach_barrier(self, *slots: str) -> None:
         """Report that the slots have reached the restart barrier, after the current round if it is over."""
         for slot in slots:
             state = self.states[slot]
@@ -182,7 +182,7 @@ class CoreHarness:
         """Report the requested positions of the ranks in `positions`, or of all ranks if it is None."""
         for rank in sorted(self.state.round.hang.to_locate or ()):
             if positions is None or rank in positions:
-                self.report(self.seats[rank], position=(positions or {}).get(rank, Position("train.py:1")))
+                self.report(self.assigned[rank], position=(positions or {}).get(rank, Position("train.py:1")))
 
     def gone(self, slot: str, code: int = -9, **record: object) -> list[Command]:
         exit = msgspec.structs.replace(ExitRecord(code), **record)
@@ -232,19 +232,19 @@ class CoreHarness:
     def form(self) -> CoreHarness:
         """Connect all agents, and let all ranks reach the restart barrier and enter round 0."""
         self.attach()
-        self.gate(*self.states)
-        self.enter(*self.seats)
+        self.reach_barrier(*self.states)
+        self.enter(*self.assigned)
         assert self.state.phase is JobPhase.RUNNING
         return self
 
     def settle(self) -> None:
         """Let all ranks leave the failed round, wait for any renewal and backoff, and let them enter the next one."""
-        self.gate(*[self.state.round.assignments[rank].slot for rank in sorted(self.state.round.to_settle)])
+        self.reach_barrier(*[self.state.round.assignments[rank].slot for rank in sorted(self.state.round.to_settle)])
         self.renew()
         while self.state.phase is JobPhase.PLANNING and "backoff" in self.state.timers:
             self.wait()
         if self.state.phase is JobPhase.RUNNING:
-            self.enter(*self.seats)
+            self.enter(*self.assigned)
 
     # ---- what came of it --------------------------------------------------------------------------------------
 
@@ -257,7 +257,7 @@ class CoreHarness:
         return self.state.round.index
 
     @property
-    def seats(self) -> list[str]:
+    def assigned(self) -> list[str]:
         """The slot of each rank, from rank 0 on."""
         return [self.state.round.assignments[rank].slot for rank in range(self.state.round.size)]
 
@@ -290,7 +290,7 @@ def doomed(core):
 
 
 def last_line(core):
-    core.returns(*core.seats)
+    core.returns(*core.assigned)
     for slot in core.states:
         core.gone(slot, 0)
     return wording.ended(core.finished)

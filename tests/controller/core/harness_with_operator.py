@@ -19,10 +19,10 @@ class OperatedHarness(SavingHarness):
         super().__init__((1, 1), msgspec.structs.replace(RANK, **{"save": "/old", **knobs}))
         self.stored, self.requests = stored, []
 
-    def take_stock(self, agent, included_step=None):
+    def report_inventory(self, agent, included_step=None):
         home = self.state.settings.save
         scan = TrainingScan(77, home, home or "", self.stored, included_step=included_step)
-        self.do(InventoryReceived(agent, f"tcp://{agent}", tuple(self.stock.get(agent, ())), training=scan))
+        self.do(InventoryReceived(agent, f"tcp://{agent}", tuple(self.inventory.get(agent, ())), training=scan))
 
     def ask(self, action, **fields):
         self.requests.append(OperatorRequest(f"request{len(self.requests)}", action, "ada", **fields))
@@ -34,7 +34,7 @@ class OperatedHarness(SavingHarness):
     def reply(self, *steps, **fields):
         """Let the ranks from 0 on answer the open question, each with its step."""
         question = self.order("n0").orders.question
-        for slot, step in zip(self.seats, steps, strict=False):
+        for slot, step in zip(self.assigned, steps, strict=False):
             self.report(slot, answer=StepAnswer(question.number, step, **fields))
 
     def move(self, directory, step):

@@ -20,7 +20,7 @@ BOTH = msgspec.structs.replace(RANK, save="/save", non_persistent_local_ckpt_dir
 
 
 class SavingHarness(CoreHarness):
-    """Saves go to the current round unless another is given. `stock` holds each agent's checkpoint inventory."""
+    """Saves go to the current round unless another is given. `inventory` holds each agent's checkpoint inventory."""
 
     def __init__(
         self,
@@ -32,24 +32,24 @@ class SavingHarness(CoreHarness):
         wall: float = 0.0,
     ) -> None:
         super().__init__(layout, settings, per_group=per_group, per_node=per_node, wall=wall)
-        self.stock: dict[str, list[SaveReport]] = {}
+        self.inventory: dict[str, list[SaveReport]] = {}
 
     def open(self) -> SavingHarness:
         """Attach all agents, send their inventories, and let all ranks enter round 0."""
         self.arrive()
         assert self.phase is JobPhase.RUNNING, self.phase
-        self.enter(*self.seats)
+        self.enter(*self.assigned)
         return self
 
     def arrive(self) -> None:
         """Attach all agents, send their inventories, and bring all ranks to the restart barrier."""
         self.attach()
         for agent in self.nodes:
-            self.take_stock(agent)
-        self.gate(*self.states)
+            self.report_inventory(agent)
+        self.reach_barrier(*self.states)
 
-    def take_stock(self, agent: str) -> None:
-        self.do(InventoryReceived(AgentName(agent), f"tcp://{agent}", tuple(self.stock.get(agent, ()))))
+    def report_inventory(self, agent: str) -> None:
+        self.do(InventoryReceived(AgentName(agent), f"tcp://{agent}", tuple(self.inventory.get(agent, ()))))
 
     # ---- reports ----------------------------------------------------------------------------------------------
 
@@ -70,7 +70,7 @@ class SavingHarness(CoreHarness):
         """Report the shards of `ranks`, each from its own node."""
         save = self.save(step, round)
         for rank in range(self.state.round.size) if ranks is None else ranks:
-            agent = self.seats[rank].split("/")[0]
+            agent = self.assigned[rank].split("/")[0]
             node = self.nodes[agent] if tier is LOCAL else ""
             self.report_saves(agent, self.save_report(save, SaveEvent.WRITTEN, tier, rank, node))
         return save
@@ -79,7 +79,7 @@ class SavingHarness(CoreHarness):
         """Report a checkpoint that was not meant for `save`."""
         save = self.save(step)
         for rank in range(self.state.round.size):
-            agent = self.seats[rank].split("/")[0]
+            agent = self.assigned[rank].split("/")[0]
             report = self.save_report(save, SaveEvent.WRITTEN, LOCAL, rank, self.nodes[agent], alone=True)
             self.report_saves(agent, report)
         return save
@@ -114,11 +114,11 @@ class SavingHarness(CoreHarness):
 
     def next_function(self) -> None:
         """Let all ranks return and call another resilient function."""
-        self.returns(*self.seats)
+        self.returns(*self.assigned)
         for slot, state in self.states.items():
             self.report(slot, phase=SlotPhase.OUTSIDE, functions=state.functions + 1, step=-1)
-        self.gate(*self.states)
-        self.enter(*self.seats)
+        self.reach_barrier(*self.states)
+        self.enter(*self.assigned)
 
     # ---- results ----------------------------------------------------------------------------------------------
 

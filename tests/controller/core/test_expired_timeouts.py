@@ -36,7 +36,7 @@ def test_an_exception_that_names_a_setting_is_no_timeout():
 def test_the_order_to_kill_a_late_rank_has_its_timeout():
     core = CoreHarness((1, 1), replace(RANK, respawn=True)).form()
     core.fault("n0/0")
-    core.gate("n0/0")
+    core.reach_barrier("n0/0")
     while not core.order("n1").kill:
         core.wait()
     (kill,) = core.order("n1").kill

@@ -53,7 +53,7 @@ def core_in(phase: JobPhase) -> CoreHarness:
         case JobPhase.PLANNING:
             core.gone("n0/0")
             core.gone("n1/1")
-            core.gate("n0/1", "n1/0")
+            core.reach_barrier("n0/1", "n1/0")
         case JobPhase.STOPPING | JobPhase.ENDED:
             core.stop_at_once(1, "asked")
             for slot in core.states if phase is JobPhase.ENDED else ():

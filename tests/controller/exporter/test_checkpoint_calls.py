@@ -40,10 +40,10 @@ def called(run_dir):
 
 
 @pytest.fixture
-def gate(tmp_path):
-    """A command whose first call waits until the test has opened the FIFO `gate` for writing, and closed it."""
-    os.mkfifo(tmp_path / "gate")
-    return f'{RECORD}; [ "$NOTIFY_STEP" != 1 ] || cat "$PERDURE_RUN_DIR/gate"'
+def blocking(tmp_path):
+    """A command whose first call waits until the test has opened the file `fifo` for writing, and closed it."""
+    os.mkfifo(tmp_path / "fifo")
+    return f'{RECORD}; [ "$NOTIFY_STEP" != 1 ] || cat "$PERDURE_RUN_DIR/fifo"'
 
 
 def test_a_burst_is_neither_coalesced_nor_reordered(tmp_path):
@@ -78,10 +78,10 @@ def test_a_failed_call_is_logged_and_not_repeated(tmp_path):
     assert first.warnings == [Mentions("step 1", "not repeated", "code 3")]
 
 
-def test_the_next_attempt_makes_the_calls_for_which_no_time_was_left(tmp_path, gate, monkeypatch):
+def test_the_next_attempt_makes_the_calls_for_which_no_time_was_left(tmp_path, blocking, monkeypatch):
     monkeypatch.setattr(checkpoint_calls, "LAST_CALLS_S", 0.0)
-    first = Calls(tmp_path, gate, steps=[1])
-    with open(tmp_path / "gate", "w"):
+    first = Calls(tmp_path, blocking, steps=[1])
+    with open(tmp_path / "fifo", "w"):
         first.add(notice(2))
         first.add(notice(3))
         first.stop(has_successor=False)
@@ -92,10 +92,10 @@ def test_the_next_attempt_makes_the_calls_for_which_no_time_was_left(tmp_path, g
     assert called(tmp_path) == [1, 2, 3]
 
 
-def test_an_overflow_is_logged(tmp_path, gate, monkeypatch):
+def test_an_overflow_is_logged(tmp_path, blocking, monkeypatch):
     monkeypatch.setattr(checkpoint_calls, "NOTICES_LIMIT", 2)
-    calls = Calls(tmp_path, gate, steps=[1])
-    with open(tmp_path / "gate", "w"):
+    calls = Calls(tmp_path, blocking, steps=[1])
+    with open(tmp_path / "fifo", "w"):
         for step in (2, 3, 4):
             calls.add(notice(step))
     calls.finish()

@@ -79,7 +79,7 @@ def test_recording_starts_over_after_lost_records(past):
     past.tick(1.0)
     history = past.read()
     assert [round.index for round in history.rounds] == [0, 2]
-    assert [seat.pid for seat in history.assignments(history.rounds[1]).values()] == [100, 101, 102]
+    assert [assignment.pid for assignment in history.assignments(history.rounds[1]).values()] == [100, 101, 102]
 
 
 def test_a_reader_follows_a_job_into_its_next_attempt(past):

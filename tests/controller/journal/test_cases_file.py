@@ -39,7 +39,7 @@ def waiting_job():
     core = CoreHarness((1, 1), TWO)
     core.do(CasesSought("/shared"))
     core.attach()
-    core.gate(*core.states)
+    core.reach_barrier(*core.states)
     return core
 
 

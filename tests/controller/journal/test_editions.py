@@ -56,6 +56,6 @@ def test_a_restart_keeps_the_edition_and_a_reload_begins_one_that_a_requeue_keep
     assert core.order("n0").code_orders.edition == launched
     core.ask(Action.RELOAD)
     core.fault("n0/0")
-    core.gate(*core.seats)
+    core.reach_barrier(*core.assigned)
     assert core.order("n0").code_orders.edition > launched
     assert keeps_edition(tmp_path, core, 75)

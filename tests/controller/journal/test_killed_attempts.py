@@ -35,7 +35,7 @@ def run_attempts(path, saved_steps, *, limit=2, verdict=None, is_killed=True):
         logbook = Logbook(path, "llama", "host", io.StringIO())
         core = CoreHarness((2,), settings, past=past_of(run, logbook))
         core.attach()
-        core.gate(*core.states)
+        core.reach_barrier(*core.states)
         logbook.close()
     return core
 

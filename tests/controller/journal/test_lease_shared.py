@@ -55,13 +55,13 @@ def refresh(path):
 def test_the_holder_is_synced_so_that_other_nodes_can_read_it(tmp_path, monkeypatch):
     synced = []
     monkeypatch.setattr(os, "fdatasync", lambda fd: synced.append(read_holder(tmp_path / "lock")))
-    with Lease.acquire(tmp_path / "lock", "deputy", deputy_in=1) as held:
+    with Lease.acquire(tmp_path / "lock", "failover", failover_in=1) as held:
         assert synced == [held.holder]
 
 
 def test_a_holder_that_has_not_written_its_name_yet_is_waited_for(tmp_path, monkeypatch):
     path = tmp_path / "lock"
-    with Lease.acquire(path, "deputy", deputy_in=1) as held:
+    with Lease.acquire(path, "failover", failover_in=1) as held:
         content = path.read_bytes()
         path.write_bytes(b"")
         monkeypatch.setattr(lease.time, "sleep", lambda _: path.write_bytes(content))

@@ -94,27 +94,27 @@ def progress_of(core):
 
 def by_request(core):
     core.stop(REQUEUE, "SIGUSR1")
-    core.returns(*core.seats, left=True)
+    core.returns(*core.assigned, left=True)
 
 
 def by_request_after_the_return(core):
-    core.returns(*core.seats)
+    core.returns(*core.assigned)
     core.stop(REQUEUE, "SIGUSR1")
 
 
 def by_exits_on_the_signal(core):
     core.stop(REQUEUE, "SIGUSR1")
-    for slot in core.seats:
+    for slot in core.assigned:
         core.report(slot, phase=SlotPhase.RETURNED, exit_code=143)
 
 
 def by_exit_interval(core):
-    core.returns(*core.seats, exit_step=100)
+    core.returns(*core.assigned, exit_step=100)
 
 
 def by_the_frameworks_own_limit(core):
     core.do(TrainingPhase(core.index, has_ended=True))
-    core.returns(*core.seats)
+    core.returns(*core.assigned)
 
 
 def by_the_scripts_own_exit(core):
@@ -122,7 +122,7 @@ def by_the_scripts_own_exit(core):
 
 
 def by_the_scripts_own_exit_after_the_return(core):
-    core.returns(*core.seats)
+    core.returns(*core.assigned)
     core.gone("n0/0", REQUEUE)
 
 
@@ -186,7 +186,7 @@ def test_a_checkpoint_after_the_return_belongs_to_the_function_that_has_returned
 
 def test_the_last_checkpoint_of_a_function_does_not_hide_the_steps_of_the_next():
     core = SavingHarness((2,), replace(SETTINGS, save="/save")).open()
-    core.returns(*core.seats)
+    core.returns(*core.assigned)
     core.published(100)
     core.next_function()
     core.report("n0/0", step=5)

@@ -33,7 +33,7 @@ def next_attempt_waits(path, first, code, environ, *, completes=False, **hello):
     run.rotate_finished(JobEnd(code, "the end", "", 0.0, completes_training=completes))
     second = CoreHarness((1,), first.settings, past=past_of(run, None, environ), wall=5000.0)
     second.do(Attached(second.hello("n0", **hello)))
-    second.gate(*second.states)
+    second.reach_barrier(*second.states)
     return second.phase is JobPhase.FORMING
 
 

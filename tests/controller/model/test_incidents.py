@@ -111,14 +111,14 @@ def with_spare(path):
     return past
 
 
-def seats(past):
+def nodes_of_ranks(past):
     return [record.node for _, record in sorted(past.job.state.round.assignments.items())]
 
 
 def run_round(past, *rejected, step=5, **fault):
     """Let rank 1 check `step` in the next round and reject `rejected`. With `fault`, it then ends the round."""
     round = past.job.state.round.index
-    nodes = seats(past)
+    nodes = nodes_of_ranks(past)
     for node in nodes:
         past.entered(round, 0, agent=node)
     checked = CheckedStep(round, step, f"GPU-{nodes[1]}", rejected)
@@ -135,7 +135,7 @@ def run_round(past, *rejected, step=5, **fault):
 def test_an_assert_that_has_followed_its_step_counts_against_no_node(tmp_path):
     past = with_spare(tmp_path)
     message = "AcceleratorError: CUDA error: device-side assert triggered"
-    while seats(past)[1] == "n1":
+    while nodes_of_ranks(past)[1] == "n1":
         run_round(past, error="AcceleratorError", message=message, place="torch/cuda/__init__.py:1281")
     assert list(past.model().repeated_nodes) == ["n1"]
     for _ in range(2):

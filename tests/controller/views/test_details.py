@@ -20,16 +20,18 @@ def past(tmp_path: Path) -> Past:
     return running(tmp_path)
 
 
-def render(story, round=None, **options):
-    lines = format_history(story, **options) if round is None else format_round(story, story.round(round), **options)
+def render(history, round=None, **options):
+    lines = (
+        format_history(history, **options) if round is None else format_round(history, history.round(round), **options)
+    )
     return "\n".join(lines)
 
 
 def test_round_shows_its_root_cause_and_times(past: Past) -> None:
     past.recover()
     past.complete(1)
-    story = past.read()
-    text = render(story)
+    history = past.read()
+    text = render(history)
     assert "budget      2 rounds, 1 rank fault\n" in text
     assert "ROUND 0" in text
     assert "3 ranks, 0 hot spares; formed in 0.500 s, ran 1.0 s to step 7" in text
@@ -51,20 +53,20 @@ def test_times_use_the_wall_clock_recorded_by_each_controller(past: Past) -> Non
     past.recover()
     past.now = 5.0  # another machine's clock
     past.opened(wall=1_800_000_100.0)
-    story = past.read()
-    assert story.rounds[0].began == pytest.approx(1_800_000_000.5)
-    assert story.last == pytest.approx(1_800_000_100.0)
-    assert "2 controller incarnations" in render(story)
-    assert "controller incarnation 2 took over from the journal" in render(story, 1)
+    history = past.read()
+    assert history.rounds[0].began == pytest.approx(1_800_000_000.5)
+    assert history.last == pytest.approx(1_800_000_100.0)
+    assert "2 controller incarnations" in render(history)
+    assert "controller incarnation 2 took over from the journal" in render(history, 1)
 
 
 def test_node_replaced_while_no_controller_was_running(past: Past) -> None:
     """One event ends a round and starts the next. The new processes reuse the old slots and generations."""
     past.opened()
     past.attached(pid=200)
-    story = past.read()
-    assert "agent_lost of rank 0: slot n0/0, generation 1, pid 100," in render(story)
-    assert [note.event for note in story.rounds[0].lines if note.level == "error"] == ["agent_lost"]
+    history = past.read()
+    assert "agent_lost of rank 0: slot n0/0, generation 1, pid 100," in render(history)
+    assert [note.event for note in history.rounds[0].lines if note.level == "error"] == ["agent_lost"]
 
 
 def test_killed_process_shows_its_signal_and_stderr_tail(past: Past) -> None:
@@ -102,19 +104,19 @@ def test_concurrent_failures_and_victims_are_listed_separately(past: Past) -> No
 def test_repeated_root_cause_is_abbreviated_unless_its_round_is_selected(past: Past) -> None:
     past.recover()
     past.failed(1, 1)
-    story = past.read()
-    assert render(story).count("Traceback") == 1
-    assert "root cause  the same as in round 0; exception of rank 1" in render(story)
-    assert "Traceback" in render(story, 1)
+    history = past.read()
+    assert render(history).count("Traceback") == 1
+    assert "root cause  the same as in round 0; exception of rank 1" in render(history)
+    assert "Traceback" in render(history, 1)
 
 
 def test_long_traceback_is_shortened_unless_its_round_is_selected(past: Past) -> None:
     past.failed(0, 1, detail="\n".join(f"frame {number}" for number in range(100)))
-    story = past.read()
-    assert "70 lines omitted, shown with --round" in render(story)
-    assert "frame 99" in render(story)
-    assert "frame 50" not in render(story)
-    assert "frame 50" in render(story, 0)
+    history = past.read()
+    assert "70 lines omitted, shown with --round" in render(history)
+    assert "frame 99" in render(history)
+    assert "frame 50" not in render(history)
+    assert "frame 50" in render(history, 0)
 
 
 def test_budgets_are_counted_against_their_limits(tmp_path: Path) -> None:
@@ -144,8 +146,8 @@ def test_text_from_ranks_cannot_control_the_terminal(past: Past) -> None:
 def test_json_output_has_one_complete_object_per_round(past: Past) -> None:
     past.recover()
     past.complete(1)
-    story = past.read()
-    first, second = [json.loads(encode_round(story, chapter)) for chapter in story.rounds]
+    history = past.read()
+    first, second = [json.loads(encode_round(history, chapter)) for chapter in history.rounds]
     assert (first["round"], first["outcome"], first["world_size"], first["end"]) == (0, "fault", 3, None)
     assert first["phases"] == {
         "abort_ms": 7.0,
@@ -168,9 +170,9 @@ def test_job_that_never_ran_shows_its_exit_status(tmp_path: Path) -> None:
     past.opened()
     past.write(StopAsked(143, "SIGTERM to the controller"))
     past.tick(20.0)
-    story = past.read()
-    assert "code 143 (TERMINATED): SIGTERM to the controller" in render(story)
-    assert json.loads(encode_round(story, story.forming))["end"]["code"] == 143
+    history = past.read()
+    assert "code 143 (TERMINATED): SIGTERM to the controller" in render(history)
+    assert json.loads(encode_round(history, history.forming))["end"]["code"] == 143
 
 
 # ---- checkpoints ----------------------------------------------------------------------------------------------
@@ -186,14 +188,14 @@ def test_committed_and_resumed_checkpoints_are_listed(tmp_path: Path) -> None:
         past.saved(step, 0)
     past.recover()
     past.complete(1)
-    story = past.read()
-    text = render(story)
+    history = past.read()
+    text = render(history)
     assert text.count("resumed     from step 80 (round 0), durable tier, saved by 3 ranks\n") == 1
     assert "step 10 (round 0) is committed: 3 ranks, 3.0 kB; written in 0.25 s\n" in text
     assert "... 2 more, shown with --round ..." in text
     assert "step 40 (round 0) is committed" not in text
-    assert "step 40 (round 0) is committed" in render(story, 0)
-    first, second = (json.loads(encode_round(story, chapter)) for chapter in story.rounds)
+    assert "step 40 (round 0) is committed" in render(history, 0)
+    first, second = (json.loads(encode_round(history, chapter)) for chapter in history.rounds)
     assert [each["step"] for each in first["checkpoints"]] == list(range(10, 90, 10))
     assert (first["resume"], second["checkpoints"]) == (None, [])
     assert (second["resume"]["step"], second["resume"]["local"], second["resume"]["durable"]) == (80, False, True)

@@ -20,7 +20,7 @@ REMARK = "[red]state was dropped"
 def test_a_remark_makes_the_last_line_a_warning_and_leaves_the_exit_code():
     core = CoreHarness().form()
     core.job.state.training.remarks[Topic.DROPPED_STATE] = REMARK
-    core.returns(*core.seats)
+    core.returns(*core.assigned)
     for slot in core.states:
         core.gone(slot, 0)
     assert (core.finished.code, core.finished.level) == (0, "warning")

@@ -11,9 +11,9 @@ from perdure.protocol.exit_codes import ExitCode
 
 from ...suites import in_release
 from ...warm import WITH_TORCH, WarmPopen
+from ..built_in_parts import CALLBACKS, METHODS
 from ..decorated_trainers import PRELOADED
 from ..framework_scripts import SCRIPTS, Script
-from ..stock_parts import CALLBACKS, METHODS
 
 pytestmark = [pytest.mark.fault, pytest.mark.xdist_group("integrations")]
 

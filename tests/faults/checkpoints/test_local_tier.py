@@ -20,7 +20,7 @@ import pytest
 from perdure.checkpoint_io.directory.claim import CLAIM
 
 from ..cluster import core_of, freeze, lose_node, of_node, pids, ranks_of, reserves, wait_gone
-from ..harness import Event, Job, Seats
+from ..harness import Assignments, Event, Job
 
 QUIET = {"PYTHONWARNINGS": "ignore", "RES_OPTIONS": "use-vc"}
 QUIET_S = 0.05
@@ -93,19 +93,19 @@ def wait_committed(job: Job, step: int) -> None:
 
 def assert_resumed(job: Job, index: int, step: int, *, local: bool = True) -> list[Event]:
     """Wait for round `index` and assert that all its ranks restored exactly the state of `step`."""
-    seats = job.wait_round(index, "resumed")
-    reported = list(seats.values())
+    assigned = job.wait_round(index, "resumed")
+    reported = list(assigned.values())
     assert [each.more["wrong"] for each in reported] == [""] * len(reported), reported
     assert {(each.more["step"], each.more["local"]) for each in reported} == {(step, local)}, reported
     return reported
 
 
-def after(job: Job, before: Seats, index: int, dead: Iterable[int] = ()) -> Seats:
+def after(job: Job, before: Assignments, index: int, dead: Iterable[int] = ()) -> Assignments:
     """Wait for round `index` and assert that all ranks except `dead` kept their processes."""
-    seats = job.wait_round(index)
+    assigned = job.wait_round(index)
     gone = set(dead)
-    assert job.survivors(before, seats, dead=gone) == len(before) - len(gone)
-    return seats
+    assert job.survivors(before, assigned, dead=gone) == len(before) - len(gone)
+    return assigned
 
 
 def local_folder(folder: Path, node: str, step: int) -> Path:
@@ -187,11 +187,11 @@ def test_resume_uses_the_newer_local_step_and_replicas_of_damaged_shards(
     launch: Callable[..., Job], tmp_path: Path
 ) -> None:
     job = train(launch, tmp_path, replication=1, nodes=("n0", "n1"), nproc=1)
-    seats = job.wait_round(0)
+    assigned = job.wait_round(0)
     wait_committed(job, DURABLE_EVERY)
     wait_replicated(job, FIRST, 2)
     job.set_flag("go-0")
-    seats = after(job, seats, 1)
+    assigned = after(job, assigned, 1)
     assert_resumed(job, 1, FIRST)
     assert job.log("bad_save") == []
     for index, (rank, nodes, name, damage) in enumerate(DAMAGE, 1):
@@ -202,7 +202,7 @@ def test_resume_uses_the_newer_local_step_and_replicas_of_damaged_shards(
         for node in nodes:
             damage(local_folder(tmp_path, f"n{node}", step) / name)
         job.set_flag(f"go-{index}")
-        seats = after(job, seats, index + 1)
+        assigned = after(job, assigned, index + 1)
         assert_resumed(job, index + 1, step)
         for node in nodes:
             job.wait_log("bad_save", f"step {step} (round {index}), local tier: shard {rank} on n{node} is bad")
@@ -229,7 +229,7 @@ def test_with_replicas_a_lost_node_loses_no_checkpoint(launch: Callable[..., Job
 
     wait_replicated(job, FIRST + 5, 2)
     job.start_agent("n1")
-    job.wait_for(lambda: reserves(job) == {"n1/0"}, "the new process of n1 at the gate")
+    job.wait_for(lambda: reserves(job) == {"n1/0"}, "the new process of n1 at the barrier")
     lose(job, tmp_path, "n0")
     third = after(job, second, 2, dead={0})
     assert of_node(third, "n1") == {0}

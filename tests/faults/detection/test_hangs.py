@@ -7,7 +7,7 @@ from collections.abc import Callable
 
 import pytest
 
-from ..harness import HANGS, SLOW_HANGS, Job, Seats
+from ..harness import HANGS, SLOW_HANGS, Assignments, Job
 
 LOCK = """
 import ctypes
@@ -98,9 +98,9 @@ def test_a_python_livelock_is_recovered_in_process(launch: Callable[..., Job]) -
     assert job.survivors(before, after) == 3
     assert job.finish() == 0
     job.assert_rounds(2)
-    story = job.wait_log("recovered")
-    assert (story["rank"], story["kind"]) == (1, "soft_hang")
-    assert "no step after step 5" in story["text"]
+    recovery = job.wait_log("recovered")
+    assert (recovery["rank"], recovery["kind"]) == (1, "soft_hang")
+    assert "no step after step 5" in recovery["text"]
     assert 1.5 < detection_s(job, job.events("fault")[0].at) < 20, "hard_timeout must not be waited for"
 
 
@@ -173,12 +173,12 @@ run(fault, gloo=True)
 """
 
 
-def assert_peers_survive(job: Job, before: Seats, after: Seats, dead: set[int]) -> None:
+def assert_peers_survive(job: Job, before: Assignments, after: Assignments, dead: set[int]) -> None:
     assert job.survivors(before, after, dead) == 3 - len(dead)
     assert job.finish() == 0
     job.assert_rounds(2)
-    story = job.wait_log("recovered")
-    assert (story["rank"], story["kind"], story["faults"]) == (1, "soft_hang", 1)
+    recovery = job.wait_log("recovered")
+    assert (recovery["rank"], recovery["kind"], recovery["faults"]) == (1, "soft_hang", 1)
     assert set(fault_lines(job)) >= {1}
     killed = {line["rank"] for line in job.log("killed")}
     assert killed == dead, "peers that wait in a collective must not be killed"
@@ -259,6 +259,6 @@ def test_a_rank_that_never_reaches_the_restart_barrier_is_killed(launch: Callabl
     assert job.survivors(before, after, dead={2}) == 2
     assert job.finish() == 0
     job.assert_rounds(2)
-    story = job.wait_log("recovered")
-    assert (story["rank"], story["kind"]) == (0, "exception")
-    assert "barrier_timeout" in story["text"]
+    recovery = job.wait_log("recovered")
+    assert (recovery["rank"], recovery["kind"]) == (0, "exception")
+    assert "barrier_timeout" in recovery["text"]

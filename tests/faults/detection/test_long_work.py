@@ -179,12 +179,12 @@ train()
     assert len(job.events("evaluated")) == 1
     lines = job.log("hang")
     assert [line["rank"] for line in lines] == [1, 0, 0]
-    story = unwrapped(run_warm([PERDURE, "inspect", job.run_dir, "--details"], torch=False).stdout)
-    for text in (*(line["text"] for line in lines), job.output("controller"), story):
+    details = unwrapped(run_warm([PERDURE, "inspect", job.run_dir, "--details"], torch=False).stdout)
+    for text in (*(line["text"] for line in lines), job.output("controller"), details):
         assert "(soft_timeout=6)" in text
         assert "declare the long work as a pause" in text
         assert "raise --soft-timeout" in text
-    assert "after a pause of 1 s expired" in story
+    assert "after a pause of 1 s expired" in details
 
 
 def test_a_rank_that_shadows_collectives_in_join_is_not_hung_but_a_hang_there_is_found(

@@ -33,8 +33,8 @@ def test_a_script_without_the_runtime_is_restarted_as_a_whole(launch: Callable[.
     assert not {each.key for each in before.values()} & {each.key for each in after.values()}
     assert {rank: each.slot for rank, each in after.items()} == {rank: each.slot for rank, each in before.items()}
     assert job.finish() == 0
-    story = job.wait_log("recovered")
-    assert (story["rank"], story["kind"], story["world_size"]) == (1, "signal", 3)
+    recovery = job.wait_log("recovered")
+    assert (recovery["rank"], recovery["kind"], recovery["world_size"]) == (1, "signal", 3)
 
 
 @pytest.mark.slow
@@ -304,9 +304,9 @@ def test_torchruns_command_line_on_two_nodes(launch: Callable[..., Job]) -> None
         return [*place.split(), "--rdzv-endpoint=localhost:29400", "--max-restarts=3"]
 
     job = launch(TRAIN, head=SCRIPT, nproc=1, nodes=("n0", "n1"), launcher=options, command=["train.py"])
-    seats = job.wait_round(0)
-    assert [each.slot for _, each in sorted(seats.items())] == ["n0/0", "n1/0"]
-    job.kill(seats[1])
+    assigned = job.wait_round(0)
+    assert [each.slot for _, each in sorted(assigned.items())] == ["n0/0", "n1/0"]
+    job.kill(assigned[1])
     job.wait_round(1)
     assert job.finish() == 0
 
@@ -322,12 +322,12 @@ def test_two_nodes_have_torchruns_environment(launch: Callable[..., Job]) -> Non
         nproc=2,
         nodes=("n0", "n1"),
     )
-    seats = job.wait_round(0)
-    port = seats[0].more["place"][-1]
-    assert {rank: each.more["place"] for rank, each in seats.items()} == {
+    assigned = job.wait_round(0)
+    port = assigned[0].more["place"][-1]
+    assert {rank: each.more["place"] for rank, each in assigned.items()} == {
         rank: [rank % 2, 2, rank // 2, 2, rank, port] for rank in range(4)
     }
-    os.kill(seats[3].pid, signal.SIGKILL)
+    os.kill(assigned[3].pid, signal.SIGKILL)
     assert job.wait_round(1)[0].more["place"][-1] != port
     assert job.finish() == 0
 

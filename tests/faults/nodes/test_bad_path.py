@@ -72,8 +72,8 @@ def test_the_pair_test_finds_a_port_with_the_wrong_mtu(network: Network, launch:
     network.drop_jumbo_frames("n1")
     job.wait_log("pair_test", "4 nodes")
     sit_out = job.wait_log("sit_out", deadline_s=600)
-    seats = job.wait_round(sit_out["round"] + 1, "trains")
-    assert [seats[rank].slot for rank in sorted(seats)] == ["n0/0", "n3/0", "n2/0"]
+    assigned = job.wait_round(sit_out["round"] + 1, "trains")
+    assert [assigned[rank].slot for rank in sorted(assigned)] == ["n0/0", "n3/0", "n2/0"]
     job.signal_agent()
     job.wait_end()
     _, result = job.log("pair_test")

@@ -187,7 +187,7 @@ def test_restart_budgets_survive_a_controller_crash(launch: Callable[..., Job]) 
         if index < 2:
             after = job.wait_round(index + 1)
             assert job.survivors(before, after, dead={index}) == 3
-            job.wait_for(lambda: len(job.log("recovered")) == index + 1, "the story of the round")  # noqa: B023
+            job.wait_for(lambda: len(job.log("recovered")) == index + 1, "the recovery's log line")  # noqa: B023
             crash_controller(job, "running")
     assert job.wait_end() == 90
     assert "3 rank faults, more than the limit of 2" in job.log("ended")[0]["text"]
@@ -348,7 +348,7 @@ def test_a_controller_that_comes_back_from_a_lost_machine_stands_by(launch: Call
     assert job.controller is not None
     freeze(job.controller.pid)
     (job.run_dir / "lock").unlink()  # as a file server drops an unreachable client's lock
-    job.wait_for(lambda: job.endpoint()["incarnation"] == 2, "the deputy")
+    job.wait_for(lambda: job.endpoint()["incarnation"] == 2, "the failover")
     wait_phase(job, "running")
     job.controller.send_signal(signal.SIGCONT)
     job.wait_for(lambda: "this controller waits until it exits" in job.output("controller"), "the old controller")

@@ -93,7 +93,7 @@ def test_a_node_partitioned_for_too_long_is_excluded_and_rejoins_as_hot_spare(
     since = stamp(job)
     network.reconnect("n1")
     wait_new(job, since, "agent", "n1")
-    job.wait_for(lambda: len(reserves(job)) == 2, "the ranks of n1 to come back to the gate")
+    job.wait_for(lambda: len(reserves(job)) == 2, "the ranks of n1 to come back to the barrier")
     for rank, each in before.items():
         assert lives(each.key), f"rank {rank} was healthy and is dead"
     job.kill(middle[1])

@@ -20,7 +20,7 @@ from ..cluster import (
     wait_gone,
     wait_new,
 )
-from ..harness import Job, Seats
+from ..harness import Assignments, Job
 from ..processes import lives, processes_with
 
 THREE: dict[str, Any] = {"nodes": ("n0", "n1", "n2"), "nproc": 2, "active_world_size": 4}
@@ -143,7 +143,7 @@ def test_a_restarted_agent_joins_with_hot_spares(launch: Callable[..., Job]) -> 
     since = stamp(job)
     job.start_agent("n1")
     wait_new(job, since, "agent", "n1")
-    job.wait_for(lambda: reserves(job) == {"n1/0", "n1/1"}, "the reserves of n1 to reach the gate")
+    job.wait_for(lambda: reserves(job) == {"n1/0", "n1/1"}, "the reserves of n1 to reach the barrier")
     same_processes(middle, job)
     job.kill(middle[0])
     after = job.wait_round(2)
@@ -176,9 +176,9 @@ def test_the_job_survives_an_agent_that_dies_repeatedly(launch: Callable[..., Jo
         job.start_agent("n1", 1)
         wait_new(job, since, "agent", "n1")
 
-    def newest() -> Seats | None:
-        index, seats = max(job.rounds().items())
-        return seats if index and len(seats) == next(iter(seats.values())).world else None
+    def newest() -> Assignments | None:
+        index, assigned = max(job.rounds().items())
+        return assigned if index and len(assigned) == next(iter(assigned.values())).world else None
 
     after = job.wait_for(newest, "a later round that all have entered")
     assert job.survivors(before, after, dead=of_node(before, "n1")) == 2
@@ -193,7 +193,7 @@ def test_a_frozen_agent_rejoins_with_its_ranks_as_hot_spares(launch: Callable[..
     middle = job.wait_round(1)
     assert sorted(middle) == [0, 1]
     job.agents["n1"].send_signal(signal.SIGCONT)
-    job.wait_for(lambda: reserves(job) == {"n1/0", "n1/1"}, "the ranks of n1 to come back to the gate")
+    job.wait_for(lambda: reserves(job) == {"n1/0", "n1/1"}, "the ranks of n1 to come back to the barrier")
     for rank, each in before.items():
         assert lives(each.key), f"rank {rank} was healthy and is dead"
     job.kill(middle[0])
@@ -246,7 +246,7 @@ def compute(round):
     emit("computed", round, right=own and torch.equal(part.full_tensor(), whole))
 
 def fault(round, step):
-    if round.index == 1 and round.rank == 0 and has_flag("fault"): raise ValueError("so that the new one gets a seat")
+    if round.index == 1 and round.rank == 0 and has_flag("fault"): raise ValueError("so that the new one gets a rank")
 
 run(fault, enter=compute)
 """
@@ -260,7 +260,7 @@ def test_survivors_with_new_ranks_compute_correct_results(launch: Callable[..., 
     between = job.wait_round(1, "computed")
     assert {rank: each.slot for rank, each in between.items()} == {0: "n2/0", 1: "n1/0"}
     job.start_agent("n3")
-    job.wait_for(lambda: "n3/0" in reserves(job), "the process of the new node at the gate", 90.0)
+    job.wait_for(lambda: "n3/0" in reserves(job), "the process of the new node at the barrier", 90.0)
     job.set_flag("fault")
     after = job.wait_round(2, "computed")
     assert [after[rank].key for rank in (0, 1)] == [before[rank].key for rank in (2, 1)]

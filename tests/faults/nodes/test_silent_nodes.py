@@ -89,8 +89,8 @@ def test_the_job_resumes_on_the_same_nodes_from_their_local_checkpoints(launch, 
         network.reconnect(node)
     after = job.wait_round(1)
     assert job.wait_end() == 0
-    assert [seat.slot for seat in after.values()] == [before[rank].slot for rank in after]
-    assert all(seat.more["first"] > 0 and seat.more["is_exact"] for seat in after.values())
+    assert [assignment.slot for assignment in after.values()] == [before[rank].slot for rank in after]
+    assert all(assignment.more["first"] > 0 and assignment.more["is_exact"] for assignment in after.values())
     assert any("has lost the connection to the round's store" in line["text"] for line in job.log("fault"))
     assert not job.log("node_lost")
     assert not job.log("controller_back")

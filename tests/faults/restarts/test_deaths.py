@@ -11,7 +11,7 @@ import pytest
 from perdure.worker_runtime.agent.processes.oom import count_file
 
 from ..cluster import freeze, reserves
-from ..harness import Event, Job, Seats
+from ..harness import Assignments, Event, Job
 from ..processes import lives
 
 
@@ -23,8 +23,8 @@ def started(job: Job, slot: str, generation: int = 1) -> Event:
 STARTED = 'emit("started", generation=int(os.environ["PERDURE_GENERATION"]))\n'
 
 
-def spare_slot(seats: Seats, nproc: int) -> str:
-    (slot,) = {f"n0/{index}" for index in range(nproc)} - {each.slot for each in seats.values()}
+def spare_slot(assigned: Assignments, nproc: int) -> str:
+    (slot,) = {f"n0/{index}" for index in range(nproc)} - {each.slot for each in assigned.values()}
     return slot
 
 
@@ -47,15 +47,15 @@ def test_a_hot_spare_replaces_a_killed_rank(launch: Callable[..., Job]) -> None:
         taken.append(f"{reserve} takes rank {rank}")
     assert job.finish() == 0
     job.assert_rounds(4)
-    stories = job.log("recovered")
-    assert [(each["rank"], each["kind"], each["world_size"]) for each in stories] == [
+    recoveries = job.log("recovered")
+    assert [(each["rank"], each["kind"], each["world_size"]) for each in recoveries] == [
         (n, "signal", 3) for n in range(3)
     ]
-    assert all(text in each["text"] for text, each in zip(taken, stories, strict=True))
+    assert all(text in each["text"] for text, each in zip(taken, recoveries, strict=True))
 
 
 def wait_spare(job: Job, slot: str) -> None:
-    job.wait_for(lambda: reserves(job) == {slot}, f"a process of {slot} at the gate")
+    job.wait_for(lambda: reserves(job) == {slot}, f"a process of {slot} at the barrier")
 
 
 @pytest.mark.smoke

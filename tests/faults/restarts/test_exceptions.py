@@ -22,10 +22,10 @@ def test_an_exception_on_one_rank_restarts_in_process(launch: Callable[..., Job]
     assert job.survivors(before, after) == 3
     assert job.finish() == 0
     job.assert_rounds(2)
-    story = job.wait_log("recovered")
-    assert (story["rank"], story["kind"], story["faults"]) == (1, "exception", 1)
-    assert "the loss is a banana" in story["text"]
-    assert "train.py" in story["text"]
+    recovery = job.wait_log("recovered")
+    assert (recovery["rank"], recovery["kind"], recovery["faults"]) == (1, "exception", 1)
+    assert "the loss is a banana" in recovery["text"]
+    assert "train.py" in recovery["text"]
     assert "Traceback" in job.log("fault")[0]["detail"]
 
 
@@ -74,8 +74,8 @@ def test_exceptions_at_different_times_cause_one_restart(launch: Callable[..., J
     assert job.finish() == 0
     assert job.events("second", round=0, rank=2)
     job.assert_rounds(2)
-    story = job.wait_log("recovered")
-    assert (story["rank"], story["faults"]) == (0, 1), "an exception caused by the interrupt is not a fault"
+    recovery = job.wait_log("recovered")
+    assert (recovery["rank"], recovery["faults"]) == (0, 1), "an exception caused by the interrupt is not a fault"
 
 
 def test_one_fault_with_four_reporters_causes_one_restart(launch: Callable[..., Job]) -> None:
@@ -94,9 +94,9 @@ def test_one_fault_with_four_reporters_causes_one_restart(launch: Callable[..., 
     job.wait_round(1, "connected")
     assert job.finish() == 0
     job.assert_rounds(2)
-    story = job.wait_log("recovered")
-    assert (story["rank"], story["kind"], story["faults"]) == (0, "signal", 1)
-    assert "SIGKILL" in story["text"]
+    recovery = job.wait_log("recovered")
+    assert (recovery["rank"], recovery["kind"], recovery["faults"]) == (0, "signal", 1)
+    assert "SIGKILL" in recovery["text"]
 
 
 def test_import_error_before_the_first_step_is_not_retried(launch: Callable[..., Job]) -> None:

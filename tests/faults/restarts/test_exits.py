@@ -32,9 +32,9 @@ def test_exiting_in_the_function_while_others_run_is_a_fault(launch: Callable[..
         assert job.survivors(before, job.wait_round(index + 1), dead={index % 3}) == 2
     assert job.finish() == 0
     job.assert_rounds(len(leaving) + 1)
-    stories = job.log("recovered")
-    assert [(each["rank"], each["kind"]) for each in stories] == [(n % 3, "exit") for n in range(len(leaving))]
-    assert all(f"code {code}" in each["text"] for code, each in zip(leaving.values(), stories, strict=True))
+    recoveries = job.log("recovered")
+    assert [(each["rank"], each["kind"]) for each in recoveries] == [(n % 3, "exit") for n in range(len(leaving))]
+    assert all(f"code {code}" in each["text"] for code, each in zip(leaving.values(), recoveries, strict=True))
 
 
 @pytest.mark.release
@@ -122,8 +122,8 @@ def test_a_rank_that_is_killed_before_it_checks_in_is_started_again(launch: Call
             os.kill(os.getpid(), signal.SIGKILL)
         run()
         """)
-    seats = job.wait_round(0)
-    assert len(seats) == 3
+    assigned = job.wait_round(0)
+    assert len(assigned) == 3
     assert job.finish() == 0
     job.assert_rounds(1)
     assert "SIGKILL" in job.wait_log("slot_gone")["text"]
@@ -138,8 +138,8 @@ def test_a_slot_whose_processes_never_check_in_stays_empty(launch: Callable[...,
         run()
         """
     job = launch(source, min_world_size=2)
-    seats = job.wait_round(0)
-    assert len(seats) == 2
+    assigned = job.wait_round(0)
+    assert len(assigned) == 2
     assert job.finish() == 0
     assert "n0/1 stays empty" in job.wait_log("slot_empty")["text"]
 
@@ -199,8 +199,8 @@ def test_a_rank_that_hangs_while_exiting_is_killed(launch: Callable[..., Job]) -
     before, after = job.wait_round(0), job.wait_round(1)
     assert job.survivors(before, after, dead={1}) == 2
     assert job.finish() == 0
-    story = job.wait_log("recovered")
-    assert (story["rank"], story["kind"]) == (1, "exit")
+    recovery = job.wait_log("recovered")
+    assert (recovery["rank"], recovery["kind"]) == (1, "exit")
 
 
 HANGING_EXITS = """

@@ -38,8 +38,8 @@ def test_a_rank_is_killed_while_it_leaves_the_round(launch: Callable[..., Job]) 
     assert job.survivors(before, after, dead={2}) == 2
     assert job.finish() == 0
     job.assert_rounds(2)
-    story = job.wait_log("recovered")
-    assert (story["rank"], story["kind"], story["faults"]) == (1, "exception", 2)
+    recovery = job.wait_log("recovered")
+    assert (recovery["rank"], recovery["kind"], recovery["faults"]) == (1, "exception", 2)
 
 
 @pytest.mark.release
@@ -150,9 +150,9 @@ def test_a_rank_that_never_returns_restarts_in_process_after_completion_timeout(
     job.set_flag("seen")
     assert job.wait_end() == 0
     job.assert_rounds(2)
-    story = job.wait_log("recovered")
-    assert story["rank"] == 2
-    assert "completion_timeout" in story["text"]
+    recovery = job.wait_log("recovered")
+    assert recovery["rank"] == 2
+    assert "completion_timeout" in recovery["text"]
 
 
 @pytest.mark.parametrize("rank", [0, in_release(1)])
@@ -172,8 +172,8 @@ def test_a_rank_is_killed_while_the_others_connect(launch: Callable[..., Job], r
     job.wait_round(2, "connected")
     assert job.finish() == 0
     job.assert_rounds(3)
-    for story in job.log("recovered"):
-        assert (story["rank"], story["kind"], story["faults"]) == (rank, "signal", story["round"])
+    for recovery in job.log("recovered"):
+        assert (recovery["rank"], recovery["kind"], recovery["faults"]) == (rank, "signal", recovery["round"])
 
 
 def test_rank_0_raises_before_it_connects(launch: Callable[..., Job]) -> None:

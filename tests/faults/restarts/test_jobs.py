@@ -23,9 +23,9 @@ def fault(round, step):
 
 def measure(job: Job, index: int, processes: int) -> dict[str, Usage]:
     """Return each process's resource usage in round `index`, once the agent has `processes` descendants."""
-    seats = job.wait_round(index, "here", deadline_s=60)
+    assigned = job.wait_round(index, "here", deadline_s=60)
     agent = job.agents["n0"].pid
-    pids = {f"rank {rank}": each.pid for rank, each in seats.items()} | {"agent": agent}
+    pids = {f"rank {rank}": each.pid for rank, each in assigned.items()} | {"agent": agent}
     pids["controller"] = job.controller_pid()
 
     def settled() -> dict[str, Usage] | None:

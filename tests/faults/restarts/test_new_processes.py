@@ -98,7 +98,7 @@ def test_each_round_begins_like_the_first_and_each_step_is_logged_once(launch, t
     assert [event.more["values"] for event in entered] == [[2, 2]] * 8
     assert len({event.key for event in entered}) == 8
     assert job.rounds()[3][0].key == held
-    first, *later = ([seats[0].slot, seats[1].slot] for _, seats in sorted(job.rounds().items()))
+    first, *later = ([assigned[0].slot, assigned[1].slot] for _, assigned in sorted(job.rounds().items()))
     assert later[:2] == [first, first]
     assert later[2][0] == first[0]
     assert later[2][1] not in first

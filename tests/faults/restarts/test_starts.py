@@ -29,9 +29,9 @@ def test_a_process_that_hangs_at_startup_is_killed_and_respawned(launch: Callabl
         startup_timeout=6,
     )
     hangs = job.wait_event("hangs")
-    seats = job.wait_round(0)
-    assert len(seats) == 3
-    assert hangs.key not in {each.key for each in seats.values()}
+    assigned = job.wait_round(0)
+    assert len(assigned) == 3
+    assert hangs.key not in {each.key for each in assigned.values()}
     assert job.finish() == 0
     job.assert_rounds(1)
     assert "startup_timeout" in job.wait_log("kill")["text"]

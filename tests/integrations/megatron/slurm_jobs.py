@@ -92,7 +92,7 @@ def run_as_it_is(job, env):
         reserved.bind(("127.0.0.1", 0))
         store = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(reserved.getsockname()[1])}
         with launched(job, PLAIN_LINE, [], env | store) as srun:
-            assert srun.wait(WITHIN_S) == 0, job.story()
+            assert srun.wait(WITHIN_S) == 0, job.describe()
     return job
 
 
@@ -104,10 +104,10 @@ def node_of(job, event):
     """Wait for one of the script's events, and return the node on which it has happened."""
 
     def node():
-        assert not job.verdict(), job.story()
+        assert not job.verdict(), job.describe()
         return (job.folder / event).exists() and (job.folder / event).read_text()
 
-    return until(node, job.story, WITHIN_S)
+    return until(node, job.describe, WITHIN_S)
 
 
 def fail_gpu(job, gpus, *, rank, step):

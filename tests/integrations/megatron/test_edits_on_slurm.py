@@ -75,26 +75,26 @@ def test_edits_change_nothing_until_a_reload(gpus, temporary, tmp_path):
         (job.folder / "continue:7").touch()
 
         node_of(job, "hold:0:10")
-        assert [line["kind"] for line in job.log("recovered")] == ["signal", "node_lost"], job.story()
+        assert [line["kind"] for line in job.log("recovered")] == ["signal", "node_lost"], job.describe()
         assert len({each["pid"] for each in reports(job, "values")}) == 4, "each restart keeps one process"
         slurm("scontrol", "requeue", job.id)
-        until(lambda: job.log("stopping"), job.story)
+        until(lambda: job.log("stopping"), job.describe)
         (job.folder / "continue:10").touch()
 
-        until(lambda: (job.folder / "hold:0:14").exists(), job.story, WITHIN_S)
+        until(lambda: (job.folder / "hold:0:14").exists(), job.describe, WITHIN_S)
         assert job.slurm_state()["Restarts"] == "1"
-        assert values(job) == [[1.0, 1.0, 0.1]] * 8, job.story()
+        assert values(job) == [[1.0, 1.0, 0.1]] * 8, job.describe()
         assert "model.hidden_dropout = 0.3 instead of 0.1" in job.output.read_text()
 
         reload = str(tmp_path / "venv/bin/perdure"), "reload", "--run-dir", str(job.run_dir)
         with subprocess.Popen(reload) as process:
             try:
-                until(lambda: job.log("stop_step"), job.story)
+                until(lambda: job.log("stop_step"), job.describe)
             finally:
                 (job.folder / "continue:14").touch()
-            assert process.wait(WITHIN_S) == 0, job.story()
-        until(lambda: reports(job, "end"), job.story, WITHIN_S)
-        assert job.wait_end() == ("COMPLETED", "0:0"), job.story()
+            assert process.wait(WITHIN_S) == 0, job.describe()
+        until(lambda: reports(job, "end"), job.describe, WITHIN_S)
+        assert job.wait_end() == ("COMPLETED", "0:0"), job.describe()
     finally:
         job.clean_up()
         heal(lost)

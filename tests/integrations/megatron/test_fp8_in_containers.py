@@ -26,18 +26,18 @@ def test_an_xid_a_kill_and_a_preemption_leave_plain_bridges_bits_and_one_export(
     with submitted_in_container(job, job_env, nodes=2, nproc=1, arguments=[json.dumps(EVENTS)], **image):
         broken = fail_gpu(job, gpus, rank=0, step=5)
         assert node_of(job, "hold:0:10") != broken
-        until(lambda: len(job.log("recovered")) == 2, job.story)
+        until(lambda: len(job.log("recovered")) == 2, job.describe)
         recovered = [(line["rank"], line["kind"]) for line in job.log("recovered")]
         with preempted(job):
-            until(lambda: job.log("stop_step") or job.verdict(), job.story)
+            until(lambda: job.log("stop_step") or job.verdict(), job.describe)
             (job.folder / "continue:10").touch()
-        until(lambda: job.slurm_state()["JobState"] in ("COMPLETED", "FAILED"), job.story, WITHIN_S)
-        assert job.wait_end() == ("COMPLETED", "0:0"), job.story()
+        until(lambda: job.slurm_state()["JobState"] in ("COMPLETED", "FAILED"), job.describe, WITHIN_S)
+        assert job.wait_end() == ("COMPLETED", "0:0"), job.describe()
 
-    assert recovered == [(0, "health_check"), (1, "signal")], job.story()
+    assert recovered == [(0, "health_check"), (1, "signal")], job.describe()
     _, *resumed = resumed_from(job)
-    assert len(resumed) == 3, job.story()
-    assert min(resumed) > 0, job.story()
+    assert len(resumed) == 3, job.describe()
+    assert min(resumed) > 0, job.describe()
     gpus.lost(0, on=False, node=broken)
     exports, states = final_state(job)
     assert len(exports) == 1

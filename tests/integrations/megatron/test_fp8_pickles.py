@@ -14,7 +14,7 @@ from perdure.checkpoint_io.format.names import TRACKER
 from perdure.integrations.megatron.checkpoints.fp8_pickles import (
     ALLOW_PICKLES,
     EXTRA_STATE,
-    GATE,
+    PICKLE_CHECK,
     accepting_delayed_scaling,
 )
 from perdure.integrations.megatron.checkpoints.origin import Origin
@@ -32,19 +32,19 @@ class Reduced(tuple):
 def accepts(monkeypatch):
     """Return a function that asks a stand-in for Transformer Engine, as one of its layers does."""
 
-    def gate(data, context):
+    def check(data, context):
         if os.environ.get(ALLOW_PICKLES) != "1":
             raise RuntimeError(ALLOW_PICKLES)
         return True
 
-    layers = SimpleNamespace(**{GATE: gate})
-    monkeypatch.setitem(sys.modules, EXTRA_STATE, SimpleNamespace(**{GATE: gate}))
+    layers = SimpleNamespace(**{PICKLE_CHECK: check})
+    monkeypatch.setitem(sys.modules, EXTRA_STATE, SimpleNamespace(**{PICKLE_CHECK: check}))
     monkeypatch.setitem(sys.modules, "transformer_engine.pytorch.module.base", layers)
     monkeypatch.delenv(ALLOW_PICKLES, raising=False)
 
     def ask(data):
         try:
-            return getattr(layers, GATE)(data, "Linear")
+            return getattr(layers, PICKLE_CHECK)(data, "Linear")
         except RuntimeError:
             return False
 

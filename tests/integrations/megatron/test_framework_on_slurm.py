@@ -81,14 +81,14 @@ def errors_in_log(job):
 
 
 def wait_for_checkpoint(job, step):
-    until(lambda: any(line["step"] == step for line in job.log("checkpoint")), job.story)
+    until(lambda: any(line["step"] == step for line in job.log("checkpoint")), job.describe)
 
 
 def check_root_causes_in_log(job, causes):
     expected = [("fault", 1), ("hang", 0), ("fault", 0), ("fault", 1), ("fault", 1), ("node_lost", None)]
     # The agent may report an Xid before or after the rank's error.
     errors = [error for error in errors_in_log(job) if error[0] not in ("slot_empty", "ending", "ended")]
-    assert errors == [*expected, ("fault", 0)], job.story()
+    assert errors == [*expected, ("fault", 0)], job.describe()
     assert [(line["rank"], line["kind"]) for line in job.log("recovered")] == [each[:2] for each in causes]
     assert re.search("never entered all_reduce .* rank 1 waits", job.log("hang")[0]["text"])
 
@@ -121,7 +121,7 @@ def check_processes(job, lost_rank, *, in_process):
         first_rounds[lost_rank][-1] = 6
     for rank, expected in enumerate(first_rounds):
         pids = [each["pid"] for each in reports(job, "begin") if each["rank"] == rank]
-        assert [pids.index(pid) for pid in pids] == expected, job.story()
+        assert [pids.index(pid) for pid in pids] == expected, job.describe()
 
 
 @pytest.mark.parametrize("in_process", [False, in_release(True)], ids=["new_processes", "in_process"])
@@ -137,9 +137,9 @@ def test_bridge_survives_every_kind_of_fault_with_the_bits_of_plain_bridge(env, 
             without_spare = fail_gpu(job, gpus, rank=0, step=20)
 
             # The requeued job stays pending until the lost node is back.
-            until(lambda: job.slurm_state()["JobState"] == "PENDING", job.story, WITHIN_S)
-            assert (job.verdict()["code"], tracked_step(job)) == (ExitCode.REQUEUE, 19), job.story()
-            assert {10, 12, 14, 19} <= {line["step"] for line in job.log("standby")}, job.story()
+            until(lambda: job.slurm_state()["JobState"] == "PENDING", job.describe, WITHIN_S)
+            assert (job.verdict()["code"], tracked_step(job)) == (ExitCode.REQUEUE, 19), job.describe()
+            assert {10, 12, 14, 19} <= {line["step"] for line in job.log("standby")}, job.describe()
             causes = [*ROOT_CAUSES, (lost_rank, "node_lost", "is lost")]
             check_root_causes_in_log(job, causes)
             check_root_causes_in_inspect(job, [*causes, (0, "health_check", "Xid 79")], tmp_path / "venv" / "bin")
@@ -151,14 +151,14 @@ def test_bridge_survives_every_kind_of_fault_with_the_bits_of_plain_bridge(env, 
             for node in (replaced, without_spare):
                 gpus.lost(0, on=False, node=node)
             slurm("scontrol", "release", job.id)
-            until(lambda: reports(job, "end"), job.story, WITHIN_S)
-            assert job.wait_end() == ("COMPLETED", "0:0"), job.story()
+            until(lambda: reports(job, "end"), job.describe, WITHIN_S)
+            assert job.wait_end() == ("COMPLETED", "0:0"), job.describe()
     finally:
         heal(lost)
     assert errors_in_log(job) == []
 
     # No periodic checkpoint is ever due. Only the lost node costs finished steps, because its memory is gone.
-    assert resumed_from(job) == [0, 3, 7, 10, 12, 14, 14, 19], job.story()
+    assert resumed_from(job) == [0, 3, 7, 10, 12, 14, 14, 19], job.describe()
     assert all(each["setup"] == ["nccl", "cuda", "torch.bfloat16", True] for each in reports(job, "begin"))
     assert {each["chunks"] for each in reports(job, "begin")} == {2}
     assert weights(job) == plain_weights(tmp_path / "plain", BRIDGE, env)
@@ -182,16 +182,16 @@ def test_faults_and_a_preemption_in_evaluations_lose_at_most_one_step(env, tmp_p
 
         node_of(job, "hold_in_evaluation:0:18")
         slurm("scancel", "--signal=TERM", f"{job.id}.0")
-        until(lambda: job.log("stop_step"), job.story)
+        until(lambda: job.log("stop_step"), job.describe)
         (job.folder / "continue:18").touch()
         srun.wait(WITHIN_S)
-        assert job.verdict()["code"] == 128 + signal.SIGTERM, job.story()
+        assert job.verdict()["code"] == 128 + signal.SIGTERM, job.describe()
     stopped_at = tracked_step(job)
     assert stopped_at >= 18
 
     with launched(job, LINE_WITHOUT_SPARE, EVENTS_IN_EVALUATIONS, job_env) as srun:
-        assert srun.wait(WITHIN_S) == 0, job.story()
-    assert resumed_from(job) == [0, 2, 6, 8, stopped_at], job.story()
+        assert srun.wait(WITHIN_S) == 0, job.describe()
+    assert resumed_from(job) == [0, 2, 6, 8, stopped_at], job.describe()
     assert all(each["setup"] == ["nccl", "cuda", "torch.bfloat16", True] for each in reports(job, "begin"))
     assert weights(job) == plain_weights(tmp_path / "plain", script, env)
 
@@ -208,7 +208,7 @@ def fault_before(job, gpus, step, failing_gpus=()):
     """Release rank 0 into a fault before `step`. Return its node, and the earliest step that `AT_RISK` allows."""
     node = node_of(job, f"hold:0:{step}")
     # The held job never learns its automatic intervals, so the first line comes only after the time of 60 steps.
-    risks = until(lambda: job.log("at_risk"), job.story, WITHIN_S)
+    risks = until(lambda: job.log("at_risk"), job.describe, WITHIN_S)
     assert "Bridge writes the checkpoints itself" in risks[0]["text"]
     for index in failing_gpus:
         gpus.xid(index, 79, node=node)
@@ -219,10 +219,10 @@ def fault_before(job, gpus, step, failing_gpus=()):
 
 def check_resumes_from_standbys(job, earliest_steps):
     """Bridge saves only the last step, so each resume is from a standby or a local checkpoint."""
-    until(lambda: reports(job, "end"), job.story, WITHIN_S)
-    assert job.wait_end() == ("COMPLETED", "0:0"), job.story()
+    until(lambda: reports(job, "end"), job.describe, WITHIN_S)
+    assert job.wait_end() == ("COMPLETED", "0:0"), job.describe()
     for resumed, earliest in zip(resumed_from(job)[1:], earliest_steps, strict=True):
-        assert resumed >= earliest, job.story()
+        assert resumed >= earliest, job.describe()
     assert [each.name for each in job.folder.glob("checkpoints/*_000*")] == ["iter_0000020"]
 
 

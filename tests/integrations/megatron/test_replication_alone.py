@@ -118,12 +118,12 @@ def test_the_readmes_line_keeps_its_promise_to_an_fp8_job_on_slurm(gpus, tempora
         ):
             first_nodes = {node_of(job, hold) for hold in holds(STEP)}
             on_nodes = {node: shared_memory(node) / directory.name for node in ("n0", "n1", "n2", "n3")}
-            steps = until(lambda: promised_steps(job, on_nodes.values(), capsys), job.story)
+            steps = until(lambda: promised_steps(job, on_nodes.values(), capsys), job.describe)
             lose_node(job, lost, step=STEP)
             shutil.rmtree(on_nodes[lost[0]])
-            until(lambda: reports(job, "end"), job.story, WITHIN_S)
-            until(lambda: job.log("ended") and not any(each.exists() for each in on_nodes.values()), job.story)
-            assert job.verdict()["code"] == 0, job.story()
+            until(lambda: reports(job, "end"), job.describe, WITHIN_S)
+            until(lambda: job.log("ended") and not any(each.exists() for each in on_nodes.values()), job.describe)
+            assert job.verdict()["code"] == 0, job.describe()
             assert job.slurm_state()["Restarts"] == "0"
             assert_kept_promise(job, directory, steps)
     finally:

@@ -114,10 +114,12 @@ class Node:
     def round(self, resume: Resume | None = None, world_size: int | None = None) -> list[SlotAssignment]:
         size = world_size or len(self.checkpointers)
         index, self.rounds = self.rounds, self.rounds + 1
-        seats = [SlotAssignment(each, rank, size, resume, index) for rank, each in enumerate(self.checkpointers)]
-        for seat in seats:
-            seat.checkpointer.begin(RoundContext(seat.rank, size, 7, index, resume=resume, store=self._connect))
-        return seats
+        assigned = [SlotAssignment(each, rank, size, resume, index) for rank, each in enumerate(self.checkpointers)]
+        for assignment in assigned:
+            assignment.checkpointer.begin(
+                RoundContext(assignment.rank, size, 7, index, resume=resume, store=self._connect)
+            )
+        return assigned
 
     def finished(self, step: int, tier: Tier = Tier.LOCAL) -> Resume:
         """Wait until every rank has written `step`, and return what a controller would resume from."""
@@ -164,8 +166,8 @@ def assert_equal(found: Any, value: float, rows: int = 33) -> None:
 
 def test_what_was_saved_is_loaded_in_the_next_round(node: Callable[..., Node]) -> None:
     here = node()
-    (seat,) = here.round()
-    manager = LocalCheckpointManager(seat)
+    (assignment,) = here.round()
+    manager = LocalCheckpointManager(assignment)
     assert manager.find_latest() == -1
     with pytest.raises(CheckpointingException, match="nothing to load"):
         manager.load()
@@ -180,8 +182,8 @@ def test_what_was_saved_is_loaded_in_the_next_round(node: Callable[..., Node]) -
         state.state_dict["step"] = -1
         resume = here.finished(step)
     assert manager.find_latest() == -1
-    (seat,) = here.round(resume)
-    manager = LocalCheckpointManager(seat, "/elsewhere", session_id="mine")
+    (assignment,) = here.round(resume)
+    manager = LocalCheckpointManager(assignment, "/elsewhere", session_id="mine")
     assert manager.find_latest() == 5
     found, part = manager.load()
     assert part == (5, 0, "mine")
@@ -192,22 +194,24 @@ def test_what_was_saved_is_loaded_in_the_next_round(node: Callable[..., Node]) -
     assert_equal(LocalCheckpointManager(here.round(here.finished(6))[0]).load()[0], 5)
 
 
-def save_on_all(seats: list[SlotAssignment], step: int, rows: Callable[[int], int] = lambda rank: rank + 2) -> None:
+def save_on_all(assigned: list[SlotAssignment], step: int, rows: Callable[[int], int] = lambda rank: rank + 2) -> None:
     """Save on all ranks concurrently, as the processes of a job do."""
 
-    def save(seat: SlotAssignment) -> None:
-        LocalCheckpointManager(seat).save(OnCpu(model_of(seat.rank + 1, rows(seat.rank))), step, is_async=True)
+    def save(assignment: SlotAssignment) -> None:
+        LocalCheckpointManager(assignment).save(
+            OnCpu(model_of(assignment.rank + 1, rows(assignment.rank))), step, is_async=True
+        )
 
-    with ThreadPoolExecutor(len(seats)) as threads:
-        list(threads.map(save, seats))
+    with ThreadPoolExecutor(len(assigned)) as threads:
+        list(threads.map(save, assigned))
 
 
 def test_each_rank_has_its_own_part(node: Callable[..., Node]) -> None:
     here = node(2)
     save_on_all(here.round(), 4)
-    seats = here.round(here.finished(4))
+    assigned = here.round(here.finished(4))
     for rank in (1, 0):
-        found, part = LocalCheckpointManager(seats[rank]).load()
+        found, part = LocalCheckpointManager(assigned[rank]).load()
         assert part == (4, rank, "")
         assert_equal(found, rank + 1, rank + 2)
 
@@ -223,8 +227,8 @@ def test_another_world_size_is_refused(node: Callable[..., Node]) -> None:
 
 def test_a_save_of_another_kind_is_refused(node: Callable[..., Node]) -> None:
     here = node()
-    (seat,) = here.round()
-    assert seat.checkpointer.save(2, {"w": torch.ones(3)}) is not None
+    (assignment,) = here.round()
+    assert assignment.checkpointer.save(2, {"w": torch.ones(3)}) is not None
     with pytest.raises(
         CheckpointingException, match=r"step 2 contains no state that a LocalCheckpointManager saved for rank 0"
     ):
@@ -233,10 +237,10 @@ def test_a_save_of_another_kind_is_refused(node: Callable[..., Node]) -> None:
 
 def test_from_the_durable_tier(node: Callable[..., Node], tmp_path: Path) -> None:
     here = node(local=None, save=str(tmp_path / "save"))
-    (seat,) = here.round()
+    (assignment,) = here.round()
     here.committers.append(Committer(0, 1, None, partial(commit, tmp_path / "save", created=0.0), DEADLINE_S))
     published = here.committers[0].expect(SaveId(3, 7, 0))
-    LocalCheckpointManager(seat).save(OnCpu(model_of(3)), 3, is_async=True)
+    LocalCheckpointManager(assignment).save(OnCpu(model_of(3)), 3, is_async=True)
     assert published.result(DEADLINE_S) is not None
     assert_equal(LocalCheckpointManager(here.round(here.finished(3, Tier.DURABLE))[0]).load()[0], 3)
 
@@ -267,14 +271,14 @@ def test_a_flipped_bit_is_found(node: Callable[..., Node]) -> None:
 
 def test_in_the_foreground(node: Callable[..., Node]) -> None:
     here = node()
-    (seat,) = here.round()
+    (assignment,) = here.round()
     for step in (1, 2):
-        assert LocalCheckpointManager(seat).save(OnCpu(model_of(step)), step, is_async=False) is None
+        assert LocalCheckpointManager(assignment).save(OnCpu(model_of(step)), step, is_async=False) is None
         assert [(report.save.step, report.event) for report in here.reports][-1] == (step, SaveEvent.WRITTEN)
-    assert seat.sections == ["checkpointing"] * 2
+    assert assignment.sections == ["checkpointing"] * 2
     # A second save of a step is skipped with a log line, and is not waited for.
-    assert LocalCheckpointManager(seat).save(OnCpu(model_of(2)), 2) is None
-    assert LocalCheckpointManager(seat).save(OnCpu(model_of(2)), 2, is_async=True) is not None
+    assert LocalCheckpointManager(assignment).save(OnCpu(model_of(2)), 2) is None
+    assert LocalCheckpointManager(assignment).save(OnCpu(model_of(2)), 2, is_async=True) is not None
     assert [note for note in here.notes if "step 2 was already saved" in note] == here.notes
     assert len(here.notes) == 2
 
@@ -287,23 +291,23 @@ def test_a_disk_that_fails_raises_nothing(node: Callable[..., Node], tmp_path: P
 
 
 def test_a_state_that_cannot_be_saved_comes_back_whole(node: Callable[..., Node]) -> None:
-    (seat,) = node().round()
+    (assignment,) = node().round()
     for bad in ({"hook": lambda: None}, {"opaque": torch.eye(3).to_mkldnn()}):
         state = OnCpu({**model_of(1), **bad})
         with pytest.raises(TypeError, match=r"nvrx\.0\."):
-            LocalCheckpointManager(seat).save(state, 1)
+            LocalCheckpointManager(assignment).save(state, 1)
         assert not state.is_hollow
         assert len(list(state.tensors)) == 4 + ("opaque" in bad)
 
 
 def test_a_dtensor_is_refused(node: Callable[..., Node]) -> None:
-    (seat,) = node().round()
+    (assignment,) = node().round()
     dist.init_process_group("fake", rank=0, world_size=1, store=FakeStore())
     try:
         make: Callable[..., DTensor] = DTensor.from_local
         state = OnCpu({"w": make(torch.ones(4), DeviceMesh("cpu", [0]), [Replicate()])})
         with pytest.raises(TypeError, match=r"tensor 0 of shape \(4,\) is a DTensor: save it with round.checkpointer"):
-            LocalCheckpointManager(seat).save(state, 1)
+            LocalCheckpointManager(assignment).save(state, 1)
         assert not state.is_hollow
     finally:
         dist.destroy_process_group()

@@ -69,20 +69,20 @@ def final_weights(directory):
 
 def await_hold(job, step):
     def is_held():
-        assert job.slurm_state()["JobState"] not in OVER, job.story()
+        assert job.slurm_state()["JobState"] not in OVER, job.describe()
         return (job.folder / f"hold:0:{step}").exists()
 
-    until(is_held, job.story, WITHIN_S)
+    until(is_held, job.describe, WITHIN_S)
 
 
 def reach_time_limit(job, *, held_before):
     """Shorten the job so that Slurm soon signals its end. The next attempt gets the guide's limit again."""
     hours, minutes, _ = map(int, job.slurm_state()["RunTime"].split(":"))
     slurm("scontrol", "update", f"JobId={job.id}", f"TimeLimit={60 * hours + minutes + 2}")
-    until(lambda: job.log("stop_step"), job.story)
+    until(lambda: job.log("stop_step"), job.describe)
     (job.folder / f"release:{held_before}").touch()
-    until(lambda: job.slurm_state()["Restarts"] == "1", job.story)
-    until(lambda: job.slurm_state()["JobState"] != "COMPLETING", job.story)
+    until(lambda: job.slurm_state()["Restarts"] == "1", job.describe)
+    until(lambda: job.slurm_state()["JobState"] != "COMPLETING", job.describe)
     slurm("scontrol", "update", f"JobId={job.id}", "TimeLimit=4:00:00")
 
 
@@ -112,8 +112,8 @@ def test_the_guides_job_goes_through_a_kill_and_a_time_limit(image_user):
         operate(user, job, guide_block("perdure chaos"))
         await_hold(job, 16)
         reach_time_limit(job, held_before=16)
-        until(lambda: job.slurm_state()["JobState"] in OVER, job.story, WITHIN_S)
-        assert job.wait_end() == ("COMPLETED", "0:0"), job.story()
+        until(lambda: job.slurm_state()["JobState"] in OVER, job.describe, WITHIN_S)
+        assert job.wait_end() == ("COMPLETED", "0:0"), job.describe()
         assert job.slurm_state()["Restarts"] == "1"
     finally:
         job.clean_up()

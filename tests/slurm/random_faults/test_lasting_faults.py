@@ -73,11 +73,11 @@ def test_bridge_outlasts_a_time_limit_a_dead_port_a_bad_path_and_an_outage(gpus,
         trial.await_training()
         trial.reach_time_limit()
         bad_nodes = {trial.kill_port()}
-        assert len(job.log("recovered")) == 1, job.story()
+        assert len(job.log("recovered")) == 1, job.describe()
         bad_nodes.add(trial.break_path())
         trial.outlast_outage()
         trial.complete()
-        assert job.slurm_state()["Restarts"] == "1", job.story()
+        assert job.slurm_state()["Restarts"] == "1", job.describe()
     assert set(trial.nodes().values()) == set(NODES) - bad_nodes
     assert "hca mlx5_0" in job.output.read_text()
     assert job.log("struck") == []

@@ -120,10 +120,10 @@ class Trial:
     def complete(self):
         job = self._job
         (job.folder / "hurry").touch()
-        until(lambda: job.slurm_state()["JobState"] in OVER, self._story, 3 * WITHIN_S)
-        assert job.verdict()["code"] == 0, self._story()
+        until(lambda: job.slurm_state()["JobState"] in OVER, self._describe, 3 * WITHIN_S)
+        assert job.verdict()["code"] == 0, self._describe()
         if self._attempt() not in self._attempts_without_batch_host:
-            assert job.wait_end() == ("COMPLETED", "0:0"), self._story()
+            assert job.wait_end() == ("COMPLETED", "0:0"), self._describe()
 
     # ---- the faults ---------------------------------------------------------------------------------------------
 
@@ -209,14 +209,16 @@ class Trial:
         yield
         steps = self._await("a new attempt", lambda: [each for each in self._trace() if each["attempt"] > attempt])
         last = max((each["step"] for each in self._trace() if each["attempt"] == attempt), default=0)
-        assert steps[0]["step"] >= last, self._story()
+        assert steps[0]["step"] >= last, self._describe()
 
     def _await(self, what, condition):
         def holds():
-            assert self._job.slurm_state()["JobState"] not in OVER, f"the job has ended before {what}\n{self._story()}"
+            assert self._job.slurm_state()["JobState"] not in OVER, (
+                f"the job has ended before {what}\n{self._describe()}"
+            )
             return condition()
 
-        return until(holds, lambda: f"{what}\n{self._story()}", WITHIN_S)
+        return until(holds, lambda: f"{what}\n{self._describe()}", WITHIN_S)
 
     def _trace(self):
         return read_trace(self._job.folder)
@@ -230,5 +232,5 @@ class Trial:
     def _is_current(self, line):
         return line["attempt"] == self._attempt()
 
-    def _story(self):
-        return "\n".join([self._job.story(), *self._history])
+    def _describe(self):
+        return "\n".join([self._job.describe(), *self._history])

@@ -275,8 +275,8 @@ def test_exit_interval_stops_at_its_next_multiple() -> None:
         assert rank.expect(Returned) == Returned(0, exit_step=700)
         assert rank.finish()[:2] == (0, "700\n")
     settings = Settings(exit_interval=700)
-    seat = Enter(0, 0, 1, 0, 1, "", 0, "job", resume=Resume(SaveId(700, 1, 0), 1, b""), settings=settings)
-    assert last_step_of(seat) == 1400
+    assignment = Enter(0, 0, 1, 0, 1, "", 0, "job", resume=Resume(SaveId(700, 1, 0), 1, b""), settings=settings)
+    assert last_step_of(assignment) == 1400
 
 
 def test_a_late_stop_allows_one_further_step_until_it_is_called_off() -> None:

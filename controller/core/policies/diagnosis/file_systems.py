@@ -46,7 +46,7 @@ _PROBED_TIMERS = _WAITS_FOR_STARTS | {
     Timer.RESUME,
 }
 """The timers that need an inquiry before they fire."""
-_SUSPENDED_TIMERS = _PROBED_TIMERS | {Timer.CARRIED, Timer.SAVES, Timer.STOCK}
+_SUSPENDED_TIMERS = _PROBED_TIMERS | {Timer.CARRIED, Timer.SAVES, Timer.INVENTORY}
 """The timers that do not fire during a stall. The further ones also fire in a healthy job, or only end a write."""
 
 

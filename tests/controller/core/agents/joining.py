@@ -14,5 +14,5 @@ def joined(layout, min_agents, *, absent=(), **given):
     for agent in core.nodes:
         if agent not in absent:
             core.do(Attached(core.hello(agent, min_agents=min_agents)))
-    core.gate(*(slot for slot in core.states if slot.partition("/")[0] not in absent))
+    core.reach_barrier(*(slot for slot in core.states if slot.partition("/")[0] not in absent))
     return core

@@ -27,7 +27,7 @@ def reject(core: CoreHarness, slot: str, *rejected: Rejection, device: str = "",
     """A rank rejects results twice, and its round ends."""
     check(core, slot, *(rejected or (NAN,)), device=device, step=step)
     core.fault(slot, error="ResultRejected", step=step)
-    for other in core.seats:
+    for other in core.assigned:
         if other != slot and core.states[other].fault is None:
             core.fault(other, error="PeerResultRejected", peer_error=True, step=step)
     core.settle()

@@ -89,7 +89,7 @@ def test_a_later_node_with_another_nnodes_joins_with_one_warning() -> None:
     core = CoreHarness()
     for agent in core.nodes:
         core.do(Attached(core.hello(agent, min_agents=2)))
-    core.gate(*core.states)
+    core.reach_barrier(*core.states)
     core.nodes["n7"], core.groups["n7"], core.processes["n7"] = "host7", "", 8
     for _ in range(2):
         core.do(Attached(core.hello("n7", min_agents=3, expected=3)))

@@ -54,7 +54,7 @@ def outcome(core: CoreHarness) -> dict[str, object]:
     }
     if job.phase is JobPhase.ABORTING:
         core.settle()
-        seen["next"] = (job.phase, core.seats, job.budget.rank_faults, job.budget.streak.count)
+        seen["next"] = (job.phase, core.assigned, job.budget.rank_faults, job.budget.streak.count)
     return seen
 
 
@@ -122,7 +122,7 @@ def test_a_policy_exit_between_the_two_reports_of_a_death() -> None:
 def test_a_death_before_entering_a_round_is_not_the_previous_exception() -> None:
     core = CoreHarness((2,)).form()
     core.fault("n0/0")
-    core.gate("n0/0", "n0/1")
+    core.reach_barrier("n0/0", "n0/1")
     assert (core.index, core.phase) == (1, JobPhase.RUNNING)
     core.report("n0/0", phase=SlotPhase.DYING)
     assert core.phase is JobPhase.ABORTING
@@ -137,8 +137,8 @@ def test_one_report_may_contain_a_death_and_the_next_process() -> None:
     dead = msgspec.structs.replace(old, phase=SlotPhase.GONE, exit=ExitRecord(-9), change=old.change + 1)
     new = SlotState(old.slot, old.index, old.generation + 1, SlotPhase.STARTING)
     core.do(Reported(AgentName("n0"), (dead, new)))
-    core.gate("n0/0")
+    core.reach_barrier("n0/0")
     core.states["n0/1"] = new
     core.report("n0/1", phase=SlotPhase.AT_BARRIER, port=9000)
-    assert (core.phase, core.seats) == (JobPhase.RUNNING, ["n0/0", "n0/1"])
+    assert (core.phase, core.assigned) == (JobPhase.RUNNING, ["n0/0", "n0/1"])
     assert core.order("n0").generations == {}

@@ -24,10 +24,10 @@ def test_losing_both_agents_of_a_node_causes_one_restart() -> None:
     core.wait()
     assert "node host0 is lost with 2 agents and 4 slots" in core.logged("node_lost")[0]
     assert core.index == 1
-    assert core.seats == ["n2/0", "n2/1", "n3/0", "n3/1"]
-    core.enter(*core.seats)
-    [story] = core.logged("recovered")
-    assert "rank 0 (n0/0): agent n0 is lost" in story
+    assert core.assigned == ["n2/0", "n2/1", "n3/0", "n3/1"]
+    core.enter(*core.assigned)
+    [recovery] = core.logged("recovered")
+    assert "rank 0 (n0/0): agent n0 is lost" in recovery
 
 
 def test_the_last_reachable_node_has_each_of_its_agents_logged_once() -> None:
@@ -45,7 +45,7 @@ def test_the_processes_of_a_lost_agent_that_reconnects_become_spares() -> None:
     core = CoreHarness((2, 2)).form()
     core.silent("n1")
     core.settle()
-    assert core.seats == ["n0/0", "n0/1"]
+    assert core.assigned == ["n0/0", "n0/1"]
     core.attach("n1")
     assert core.order("n1").phase is Phase.RUN
     assert core.order("n1").assignments == ()
@@ -53,7 +53,7 @@ def test_the_processes_of_a_lost_agent_that_reconnects_become_spares() -> None:
     core.report("n1/1", phase=SlotPhase.AT_BARRIER)
     core.gone("n0/0")
     core.settle()
-    assert core.seats == ["n1/0", "n0/1", "n1/1"], "the world grows again, up to active_world_size"
+    assert core.assigned == ["n1/0", "n0/1", "n1/1"], "the world grows again, up to active_world_size"
 
 
 def test_a_controller_that_reaches_no_agent_waits_before_declaring_them_lost() -> None:
@@ -152,11 +152,11 @@ def test_a_new_agent_process_replaces_one_that_is_gone() -> None:
         core.states[slot] = msgspec.structs.replace(core.states[slot], phase=SlotPhase.STARTING, round=-1, change=0)
     core.do(Attached(core.hello("n0")))
     assert core.phase is JobPhase.ABORTING
-    core.gate("n1/0", "n1/1")
+    core.reach_barrier("n1/0", "n1/1")
     assert core.phase is JobPhase.PLANNING, "the new processes are on their way"
-    core.gate("n0/0", "n0/1")
-    core.enter(*core.seats)
-    assert core.seats == ["n0/0", "n0/1", "n1/0", "n1/1"]
+    core.reach_barrier("n0/0", "n0/1")
+    core.enter(*core.assigned)
+    assert core.assigned == ["n0/0", "n0/1", "n1/0", "n1/1"]
     assert "agent n0 was replaced by another process" in core.logged("recovered")[0]
 
 
@@ -178,11 +178,11 @@ def test_nothing_is_planned_after_a_failover_until_all_agents_reconnect() -> Non
     core.gone("n0/0")
     reopen(core)
     core.attach("n0", "n1")
-    core.gate("n0/1", "n1/0", "n1/1")
+    core.reach_barrier("n0/1", "n1/0", "n1/1")
     assert core.phase is JobPhase.PLANNING
     core.attach("n2")
     assert core.phase is JobPhase.RUNNING
-    assert core.seats == ["n2/0", "n0/1", "n1/0", "n1/1"]
+    assert core.assigned == ["n2/0", "n0/1", "n1/0", "n1/1"]
 
 
 def test_agents_that_do_not_reconnect_after_a_failover_are_declared_lost() -> None:
@@ -195,7 +195,7 @@ def test_agents_that_do_not_reconnect_after_a_failover_are_declared_lost() -> No
     assert core.now - began == pytest.approx(60.0, abs=1.0)
     assert "did not reconnect to the controller within 60 s" in core.logged("node_lost")[0]
     core.settle()
-    assert core.seats == ["n0/0", "n0/1"]
+    assert core.assigned == ["n0/0", "n0/1"]
 
 
 def test_agents_on_the_failed_controllers_node_get_a_shorter_timeout() -> None:
@@ -209,10 +209,10 @@ def test_agents_on_the_failed_controllers_node_get_a_shorter_timeout() -> None:
     core.wait()
     assert core.now - began == pytest.approx(RETURN_S, abs=0.1)
     assert "agent n0 is lost" in core.logged("node_lost")[0]
-    core.gate("n1/0", "n1/1")
+    core.reach_barrier("n1/0", "n1/1")
     assert core.phase is JobPhase.PLANNING, "n2 may still come back"
     core.attach("n2")
-    assert core.seats == ["n2/0", "n2/1", "n1/0", "n1/1"]
+    assert core.assigned == ["n2/0", "n2/1", "n1/0", "n1/1"]
 
 
 def test_a_failover_in_a_running_round_leaves_no_timer() -> None:
@@ -292,11 +292,11 @@ def test_peer_errors_shorten_the_time_to_reconnect(errors_come_first: bool) -> N
         core.link_lost("n1")
         core.fault("n0/1", peer_error=True)
     lost_at = core.now
-    core.gate("n0/0", "n0/1")
+    core.reach_barrier("n0/0", "n0/1")
     core.wait()
     assert core.now == pytest.approx(lost_at + LINK_GRACE_WITH_PEER_ERRORS_S)
     assert len(core.logged("node_lost")) == 1
-    assert core.seats == ["n0/0", "n0/1"]
+    assert core.assigned == ["n0/0", "n0/1"]
 
 
 def test_joining_agents_of_a_large_job_are_all_logged_in_batches() -> None:

@@ -43,10 +43,10 @@ def test_a_node_with_an_agent_for_each_gpu_is_one_line(core, how):
 @pytest.mark.parametrize("evidence", ["report", "time", "end"])
 def test_an_agent_whose_node_lives_on_is_logged_by_itself(core, evidence):
     core.do(LinkLost("n3", dead=True))
-    core.gate("n0/0")
+    core.reach_barrier("n0/0")
     assert console(core) == []
     if evidence == "report":
-        core.gate("n4/0")
+        core.reach_barrier("n4/0")
     elif evidence == "time":
         core.wait()
     else:

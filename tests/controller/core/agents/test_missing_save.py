@@ -34,7 +34,7 @@ def past_after_commit(settings):
 def start(settings, past, **hello):
     core = CoreHarness((1,), settings, past=past, wall=1000.0)
     core.do(Attached(core.hello("n0", **hello)))
-    core.gate(*core.states)
+    core.reach_barrier(*core.states)
     return core
 
 
@@ -53,7 +53,7 @@ def test_it_waits_and_then_ends_with_the_step_and_the_directory(settings):
         while core.phase is JobPhase.FORMING:
             core.wait()
         assert core.now >= settings.forming_timeout
-        assert (core.ending, core.seats) == ((code, Mentions("step 6", "/save")), [])
+        assert (core.ending, core.assigned) == ((code, Mentions("step 6", "/save")), [])
         assert "/save" in awaited(core)
         past = core.state.past
 

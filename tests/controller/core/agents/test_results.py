@@ -70,7 +70,7 @@ def test_a_check_that_only_one_rank_fails_is_not_hidden_by_one_that_all_fail() -
 def test_a_faulty_device_is_excluded() -> None:
     core = job()
     reject(core, "n1/0")
-    assert core.seats == ["n0/0", "n2/0"]
+    assert core.assigned == ["n0/0", "n2/0"]
     assert core.order("n2").doubted == (STEP,)
     check(core, "n0/0")  # rank 0 had no open case
     assert diagnoses(core) == ["needs another device"]
@@ -78,7 +78,9 @@ def test_a_faulty_device_is_excluded() -> None:
     assert diagnoses(core) == ["persistent"]
     core.fault("n2/0")
     core.settle()
-    assert (core.seats, core.order("n2").doubted) == (["n0/0", "n2/0"], ()), "n1/0 stays excluded although it is ready"
+    assert (core.assigned, core.order("n2").doubted) == (["n0/0", "n2/0"], ()), (
+        "n1/0 stays excluded although it is ready"
+    )
 
 
 def test_an_excluded_device_forbids_no_rescue_if_no_checkpoint_is_better() -> None:
@@ -129,7 +131,7 @@ def test_training_continues_with_a_reproducible_result_if_the_trainer_allows_it(
 def test_without_a_spare_the_step_is_rerun_from_the_checkpoint_then_on_other_nodes() -> None:
     core = job((1, 1))
     reject(core, "n1/0")
-    assert (core.index, core.seats) == (1, ["n0/0", "n1/0"])
+    assert (core.index, core.assigned) == (1, ["n0/0", "n1/0"])
     reject(core, "n1/0")
     code, reason = core.ending
     assert code == 16
@@ -150,12 +152,12 @@ def test_the_job_waits_for_a_spare_that_is_starting() -> None:
     core = job(settings=msgspec.structs.replace(TWO, respawn=True))
     core.gone("n2/0")
     reject(core, "n1/0")
-    assert core.seats == ["n0/0", "n1/0"], "the first device is retried first"
+    assert core.assigned == ["n0/0", "n1/0"], "the first device is retried first"
     reject(core, "n1/0")
     assert core.phase is JobPhase.PLANNING
     core.respawn("n2/0")
-    core.enter(*core.seats)
-    assert core.seats == ["n0/0", "n2/0"]
+    core.enter(*core.assigned)
+    assert core.assigned == ["n0/0", "n2/0"]
     check(core, "n2/0")
     assert diagnoses(core) == ["persistent"]
 
@@ -212,7 +214,7 @@ def test_the_rank_whose_wrong_loss_corrupts_all_gradients_is_found(order: tuple[
         check(core, slot, *([GRADIENTS, NAN] if slot == "n1/0" else [GRADIENTS]))
         core.fault(slot, error="ResultRejected", step=STEP)
     core.settle()
-    assert core.seats == ["n0/0", "n3/0", "n2/0"]
+    assert core.assigned == ["n0/0", "n3/0", "n2/0"]
     assert [key.check for key in core.state.diagnoses.cases] == ["loss"]
 
 
@@ -227,7 +229,7 @@ def test_another_checkpoint_is_tried_before_the_data_is_blamed() -> None:
     assert core.resumed == (4, "durable")
     reject(core, "n2/0")
     assert core.resumed == (2, "durable")
-    reject(core, core.seats[1])
+    reject(core, core.assigned[1])
     assert core.ending[0] == 17
 
 
@@ -243,13 +245,13 @@ def after_a_restart(layout: tuple[int, ...]) -> SavingHarness:
 
 def test_the_checkpoint_is_suspected_first_if_all_ranks_fail_right_after_it() -> None:
     core = after_a_restart((1, 1, 1, 1))
-    seats = core.seats
-    for slot in seats:
+    assigned = core.assigned
+    for slot in assigned:
         check(core, slot, NAN)
         core.fault(slot, error="ResultRejected", step=STEP)
     core.settle()
-    assert (core.resumed, core.seats) == ((2, "durable"), seats), "the two spares are not needed"
-    for slot in seats:
+    assert (core.resumed, core.assigned) == ((2, "durable"), assigned), "the two spares are not needed"
+    for slot in assigned:
         check(core, slot)
     assert diagnoses(core) == ["correct", "correct"]
     assert "because of the previous checkpoint" in core.logged("result")[-1]
@@ -258,13 +260,13 @@ def test_the_checkpoint_is_suspected_first_if_all_ranks_fail_right_after_it() ->
 
 def test_the_checkpoint_is_not_blamed_if_the_device_has_changed_too() -> None:
     core = after_a_restart((1, 1, 1, 1))
-    for slot in core.seats:
+    for slot in core.assigned:
         check(core, slot, NAN)
         core.fault(slot, error="ResultRejected", step=STEP)
     core.settle()
     core.gone("n1/0")
     core.settle()
-    assert (core.resumed, core.seats) == ((2, "durable"), ["n0/0", "n2/0"])
+    assert (core.resumed, core.assigned) == ((2, "durable"), ["n0/0", "n2/0"])
     check(core, "n2/0")
     assert core.logged("result")[-1].endswith(
         "passed with another checkpoint on another device, so either may be the cause"
@@ -274,10 +276,10 @@ def test_the_checkpoint_is_not_blamed_if_the_device_has_changed_too() -> None:
 def test_the_device_is_suspected_first_if_one_rank_fails_right_after_a_checkpoint() -> None:
     core = after_a_restart((1, 1, 1))
     reject(core, "n1/0")
-    assert (core.resumed, core.seats) == ((STEP - 1, "durable"), ["n0/0", "n2/0"])
+    assert (core.resumed, core.assigned) == ((STEP - 1, "durable"), ["n0/0", "n2/0"])
     alone = after_a_restart((1, 1))
     reject(alone, "n1/0")
-    assert (alone.resumed, alone.seats) == ((2, "durable"), ["n0/0", "n1/0"]), "no other device is available"
+    assert (alone.resumed, alone.assigned) == ((2, "durable"), ["n0/0", "n1/0"]), "no other device is available"
     check(alone, "n1/0")
     assert diagnoses(alone) == ["correct"]
 
@@ -289,7 +291,7 @@ def test_a_faulty_device_that_rejoins_is_excluded_at_once() -> None:
     assert diagnoses(core) == ["persistent"]
     again = job(past=core.state.past)
     reject(again, "n1/0")
-    assert (again.seats, again.logged("result")) == (["n0/0", "n2/0"], [])
+    assert (again.assigned, again.logged("result")) == (["n0/0", "n2/0"], [])
     without_reserve = job((1, 1), past=core.state.past)
     reject(without_reserve, "n1/0")
     assert (without_reserve.ending[0], without_reserve.index) == (17, 0)
@@ -299,17 +301,17 @@ def test_a_result_at_another_world_size_does_not_diagnose_a_device() -> None:
     """A rank gets other data at another world size."""
     core = job((1, 1, 1, 1), msgspec.structs.replace(RANK, active_world_size=3))
     reject(core, "n1/0")
-    assert core.seats == ["n0/0", "n3/0", "n2/0"]
+    assert core.assigned == ["n0/0", "n3/0", "n2/0"]
     core.gone("n2/0")
     core.settle()
-    assert core.seats == ["n0/0", "n3/0"]
+    assert core.assigned == ["n0/0", "n3/0"]
     check(core, "n3/0")
     assert diagnoses(core) == ["needs another device"]
 
 
 def test_the_same_rejection_on_many_ranks_is_logged_once() -> None:
     core = job((1,) * 8, RANK)
-    for slot in core.seats:
+    for slot in core.assigned:
         check(core, slot, NAN)
     levels = [said.level for said in core.commands if isinstance(said, Log) and said.event == "result"]
     assert levels == ["warning", *["debug"] * 7]

@@ -15,7 +15,7 @@ from .outages import cut, running_job
 
 def lose_connection(core, slot="n0/0"):
     core.fault(slot, error="DistNetworkError", peer_error=True)
-    core.gate(slot)
+    core.reach_barrier(slot)
 
 
 def pass_time(core, seconds):
@@ -47,7 +47,7 @@ def test_ranks_that_need_no_network_train_through_the_outage(agents, apart_s):
 
 def test_a_failed_round_keeps_its_nodes_its_local_checkpoint_and_the_budgets():
     core = running_job(num_in_job_restarts=1)
-    seats = core.seats
+    assigned = core.assigned
     for step in (10, 20, 30):
         core.written(step, LOCAL)
         lose_connection(core)
@@ -56,7 +56,7 @@ def test_a_failed_round_keeps_its_nodes_its_local_checkpoint_and_the_budgets():
         core.attach("n1", "n2")
         pass_time(core, 100)  # the ranks have all of barrier_timeout
         core.settle()
-        assert (core.seats, core.resumed) == (seats, (step, "local"))
+        assert (core.assigned, core.resumed) == (assigned, (step, "local"))
     assert (core.state.budget.restarts, core.state.budget.rank_faults) == (0, 0)
     assert not any(core.order(agent).kill for agent in core.nodes)
 
@@ -153,13 +153,13 @@ def test_a_node_is_lost_soon_if_the_second_one_was_only_late():
 def test_a_node_that_follows_the_one_that_the_spare_has_replaced_is_waited_for():
     core = running_job(max_rank_faults=None)
     lose_connection(core)
-    core.gate("n2/0")
+    core.reach_barrier("n2/0")
     core.do(AbortIgnored(("n1",), 12.0), after_s=12)
-    assert core.seats == ["n0/0", "n3/0", "n2/0"]
+    assert core.assigned == ["n0/0", "n3/0", "n2/0"]
     core.do(Silent("n2", 60.0), after_s=60)
     pass_time(core, 200)
     core.attach("n1", "n2")
-    core.enter(*core.seats)
+    core.enter(*core.assigned)
     pass_time(core, 1000)
     assert (core.phase, core.index, lost(core)) == (JobPhase.RUNNING, 1, [])
 
@@ -169,11 +169,11 @@ def test_the_spare_replaces_the_node_that_does_not_return_with_the_others():
     lose_connection(core)
     cut(core, "n1", "n2")
     core.attach("n1")
-    core.gate("n1/0")
+    core.reach_barrier("n1/0")
     pass_time(core, RECONNECT_S - 1)
     assert lost(core) == []
     pass_time(core, 2)
-    assert core.seats == ["n0/0", "n1/0", "n3/0"]
+    assert core.assigned == ["n0/0", "n1/0", "n3/0"]
 
 
 def test_a_controller_that_is_alone_on_its_side_waits_too():
@@ -197,9 +197,9 @@ def test_a_failover_controller_waits_for_its_predecessors_node_and_the_other_one
     pass_time(core, 280)
     assert lost(core) == ["n0"]
     core.attach("n1", "n0")
-    core.gate("n0/0")
+    core.reach_barrier("n0/0")
     core.settle()
-    assert (core.seats, core.resumed, lost(core)) == (["n0/0", "n1/0", "n2/0"], (10, "local"), [])
+    assert (core.assigned, core.resumed, lost(core)) == (["n0/0", "n1/0", "n2/0"], (10, "local"), [])
 
 
 def test_a_failover_during_the_wait_begins_it_again():

@@ -23,7 +23,7 @@ def run_until(core, *phases):
 
 
 def lose_last_node(core):
-    core.enter(*core.seats)
+    core.enter(*core.assigned)
     core.silent(list(core.nodes)[-1])
     core.settle()
 
@@ -65,14 +65,14 @@ def fail_over(core, *agents):
 
 def drain(core, node):
     """Ask for a drain, and let the ranks stop for it if the job has accepted."""
-    core.enter(*core.seats)
+    core.enter(*core.assigned)
     core.do(OperatorAsked(OperatorRequest("request", Action.DRAIN, "ada", node)))
     if core.state.stop.planned:
-        seats = core.seats
-        for slot in seats:
+        assigned = core.assigned
+        for slot in assigned:
             core.passed(slot, 7)
-        core.returns(*seats, left=True)
-        core.gate(*seats)
+        core.returns(*assigned, left=True)
+        core.reach_barrier(*assigned)
 
 
 @pytest.mark.parametrize("min_agents", [0, 2])
@@ -87,7 +87,7 @@ def test_a_job_does_not_shrink_by_default(min_agents):
 
 def test_a_single_node_does_not_go_on_without_one_of_its_ranks():
     core = joined((4,), 0)
-    core.enter(*core.seats)
+    core.enter(*core.assigned)
     core.gone("n0/3")
     core.settle()
     assert_too_small(core)
@@ -95,10 +95,10 @@ def test_a_single_node_does_not_go_on_without_one_of_its_ranks():
 
 def test_a_job_ends_only_when_its_spares_have_run_out():
     core = joined((2, 2, 2), 0, active_world_size=4)
-    core.enter(*core.seats)
+    core.enter(*core.assigned)
     core.silent("n0")
     core.settle()
-    assert (core.index, len(core.seats)) == (1, 4)
+    assert (core.index, len(core.assigned)) == (1, 4)
     lose_last_node(core)
     assert_too_small(core)
 
@@ -136,18 +136,18 @@ def test_a_drained_job_survives_faults_at_its_new_size_but_shrinks_no_further(mi
     core = joined((2, 2, 2), min_agents)
     drain(core, "host0")
     assert core.logged("smaller_world") == [Mentions("4 of 6")]
-    core.enter(*core.seats)
+    core.enter(*core.assigned)
     fail_over(core)
-    core.fault(core.seats[0])
+    core.fault(core.assigned[0])
     core.settle()
-    assert (core.index, len(core.seats)) == (2, 4)
+    assert (core.index, len(core.assigned)) == (2, 4)
     lose_last_node(core)
     assert_too_small(core)
 
 
 def test_a_drain_does_not_excuse_a_node_that_is_lost_before_the_restart():
     core = joined((2, 1, 4), 0)
-    core.enter(*core.seats)
+    core.enter(*core.assigned)
     core.do(OperatorAsked(OperatorRequest("request", Action.DRAIN, "ada", "host1")))
     lose_last_node(core)
     assert_too_small(core)
@@ -156,7 +156,7 @@ def test_a_drain_does_not_excuse_a_node_that_is_lost_before_the_restart():
 def test_a_drain_onto_spares_keeps_the_minimum():
     core = joined((2, 2, 2), 0, active_world_size=4)
     drain(core, "host0")
-    assert (core.index, len(core.seats), sizing.smallest(core.state)) == (1, 4, 4)
+    assert (core.index, len(core.assigned), sizing.smallest(core.state)) == (1, 4, 4)
 
 
 @pytest.mark.parametrize(("min_agents", "given"), [(0, {"min_world_size": 6}), (2, {})])
@@ -169,16 +169,16 @@ def test_a_drain_respects_a_minimum_that_the_user_has_given(min_agents, given):
 def test_a_drained_job_that_has_got_its_size_back_keeps_it():
     core = joined((2, 2), 0)
     drain(core, "host1")
-    core.enter(*core.seats)
+    core.enter(*core.assigned)
     core.silent("n1")
     core.processes["n1"] += 100
     for index in range(2):
         core.states[f"n1/{index}"] = SlotState(f"n1/{index}", index, 1, SlotPhase.STARTING)
     core.attach("n1")
-    core.gate("n1/0", "n1/1")
-    core.fault(core.seats[0])
+    core.reach_barrier("n1/0", "n1/1")
+    core.fault(core.assigned[0])
     core.settle()
-    assert len(core.seats) == 4
+    assert len(core.assigned) == 4
     lose_last_node(core)
     assert_too_small(core)
 
@@ -188,8 +188,8 @@ def test_slots_that_fill_no_segment_do_not_keep_the_job_from_starting():
     core.attach()
     core.checked("n0", domain="a")
     core.checked("n1", domain="b")
-    core.gate(*core.states)
-    assert (core.phase, len(core.seats)) == (JobPhase.RUNNING, 4)
+    core.reach_barrier(*core.states)
+    assert (core.phase, len(core.assigned)) == (JobPhase.RUNNING, 4)
 
 
 @pytest.mark.parametrize("min_agents", [0, 2])
@@ -211,11 +211,11 @@ def test_a_range_starts_smaller_after_the_last_call(given, wait_s):
 def test_a_smaller_world_is_a_warning_and_is_in_the_last_line(min_agents, given):
     core = joined((2, 2), min_agents, **given)
     lose_last_node(core)
-    core.fault(core.seats[0])
+    core.fault(core.assigned[0])
     core.settle()
     assert len(core.logged("smaller_world")) == 1
-    core.returns(*core.seats)
-    for slot in core.seats:
+    core.returns(*core.assigned)
+    for slot in core.assigned:
         core.gone(slot, 0)
     run_until(core, JobPhase.ENDED)
     assert (core.finished.code, core.finished.level) == (0, "warning")
@@ -228,14 +228,14 @@ def test_a_node_that_is_replaced_before_the_start_does_not_count():
         core.do(Attached(core.hello(agent, expected=2, min_agents=2)))
         if agent == "n1":
             core.silent(agent)
-    core.gate("n0/0", "n0/1", "n2/0", "n2/1")
-    assert (len(core.seats), core.logged("smaller_world")) == (4, [])
+    core.reach_barrier("n0/0", "n0/1", "n2/0", "n2/1")
+    assert (len(core.assigned), core.logged("smaller_world")) == (4, [])
 
 
 def test_a_rank_that_the_batch_size_leaves_over_is_a_spare_until_the_job_really_shrinks():
     core = CoreHarness((1, 1, 1), replace(RANK, world_size_divisor_of=2)).form()
     core.silent("n1")
     core.settle()
-    assert (len(core.seats), core.logged("smaller_world"), core.state.smallest) == (2, [], None)
+    assert (len(core.assigned), core.logged("smaller_world"), core.state.smallest) == (2, [], None)
     lose_last_node(core)
     assert core.logged("smaller_world") == [Mentions("1 of 2", "--min-world-size 2")]

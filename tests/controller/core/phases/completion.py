@@ -8,7 +8,7 @@ from ..harness import CoreHarness
 
 def complete(core: CoreHarness) -> None:
     """Let all ranks return, and release them and the hot spares."""
-    core.returns(*core.seats)
+    core.returns(*core.assigned)
     assert core.phase is JobPhase.RELEASED
     for slot, state in core.states.items():
         assert core.order(slot.split("/")[0]).phase is Phase.RELEASE

@@ -22,7 +22,7 @@ class Elastic(CoreHarness):
         self.ready(*first)
         while self.phase is not JobPhase.RUNNING:
             self.wait()
-        self.enter(*self.seats)
+        self.enter(*self.assigned)
 
     def attach(self, *agents):
         for agent in agents:
@@ -30,7 +30,7 @@ class Elastic(CoreHarness):
             self.do(InventoryReceived(agent, f"tcp://{agent}", ()))
 
     def ready(self, *agents):
-        self.gate(*(f"{agent}/{index}" for agent in agents for index in (0, 1)))
+        self.reach_barrier(*(f"{agent}/{index}" for agent in agents for index in (0, 1)))
 
     def join(self, *agents):
         self.attach(*agents)
@@ -41,9 +41,9 @@ class Elastic(CoreHarness):
         return self.state.stop.planned
 
     def restart(self):
-        seats = self.seats
-        for slot in seats:
+        assigned = self.assigned
+        for slot in assigned:
             self.passed(slot, 7)
-        self.returns(*seats, left=True)
-        self.gate(*seats)
-        self.enter(*self.seats)
+        self.returns(*assigned, left=True)
+        self.reach_barrier(*assigned)
+        self.enter(*self.assigned)

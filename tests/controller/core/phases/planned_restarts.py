@@ -28,13 +28,13 @@ def running(active: int | None = 2, settings: Settings = SAVING, layout: tuple[i
 
 def leave(core: SavingHarness, step: int) -> None:
     """Let all ranks report their step, save and commit it, and return."""
-    for slot in core.seats:
+    for slot in core.assigned:
         core.passed(slot, step - 1)
     core.published(step)
-    core.returns(*core.seats, left=True)
+    core.returns(*core.assigned, left=True)
 
 
 def come_back(core: CoreHarness) -> None:
-    core.gate(*[slot for slot, state in core.states.items() if state.phase is SlotPhase.RETURNED])
+    core.reach_barrier(*[slot for slot, state in core.states.items() if state.phase is SlotPhase.RETURNED])
     if core.phase is JobPhase.RUNNING:
-        core.enter(*core.seats)
+        core.enter(*core.assigned)

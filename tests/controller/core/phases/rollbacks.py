@@ -33,10 +33,10 @@ def save_present(core):
 
 def reenter(core):
     assert core.phase is JobPhase.PLANNING
-    core.gate(*core.states)
-    for slot in core.seats:
+    core.reach_barrier(*core.states)
+    for slot in core.assigned:
         core.report(slot, step=-1)
-    core.enter(*core.seats)
+    core.enter(*core.assigned)
 
 
 def come_back(core):
@@ -50,11 +50,11 @@ def roll_back(core, step, *, is_recorded=True):
     come_back(core)
     assert core.outcome() is None
     core.stored = core.orders("n0").training if is_recorded else None
-    core.take_stock("n0", included_step=step)
+    core.report_inventory("n0", included_step=step)
 
 
 def next_attempt(core, **knobs):
     later = OperatedHarness(core.orders("n0").training, **knobs)
     committed = (each.save for each in core.state.saves.records.values() if each.durable_is_good)
-    later.stock["n0"] = [later.found(0, save=save) for save in committed]
+    later.inventory["n0"] = [later.found(0, save=save) for save in committed]
     return later.open()

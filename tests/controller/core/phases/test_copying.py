@@ -239,7 +239,7 @@ def test_a_failure_that_a_rollback_has_undone_makes_no_later_restart_write_to_sa
 def test_a_copy_that_has_lost_its_shards_delays_no_other():
     job = missed(replicated(replacement_timeout=600))
     job.silent("n1")
-    job.gate("n0/0")
+    job.reach_barrier("n0/0")
     assert copies(job, "n0") == [(18, 0), (18, 1)]
 
 
@@ -258,7 +258,7 @@ def test_a_step_that_an_earlier_job_has_left_on_the_local_tier_is_due(is_untrack
     job = SavingHarness((1, 1), BOTH)
     for rank, (agent, node) in enumerate(job.nodes.items()):
         shard = job.found(0, save=SaveId(25, 1, 3), event=SaveEvent.WRITTEN, tier=LOCAL, rank=rank, node=node)
-        job.stock[agent] = [job.found(20), replace(shard, is_untracked=is_untracked)]
+        job.inventory[agent] = [job.found(20), replace(shard, is_untracked=is_untracked)]
     job.open()
     assert (job.resumed, copies(job, "n0")) == ((25, "local"), wanted)
 
@@ -288,7 +288,7 @@ def test_a_job_that_waits_for_a_node_copies_the_checkpoint_that_its_loss_has_int
     job = replicated(replacement_timeout=600)
     job.written(18, DURABLE, [0])
     job.silent("n1")
-    job.gate("n0/0")
+    job.reach_barrier("n0/0")
     assert (job.phase, copies(job, "n0")) == (JobPhase.PLANNING, [(18, 0), (18, 1)])
 
 
@@ -330,7 +330,7 @@ def test_nothing_is_copied_for_a_skipped_checkpoint_or_a_framework_that_writes_s
 
 def test_a_copy_gives_way_to_ranks_that_save_its_step_again():
     job = missed(trained())
-    for slot in job.seats:
+    for slot in job.assigned:
         job.report(slot, awaits_repeat=20)
     delete(job)
     assert (copies(job, "n0"), job.order("n0").save_reply) == ([], (20, True))
@@ -415,8 +415,8 @@ def test_a_list_that_follows_the_older_copy_still_gets_its_step_copied():
         job.wait()
     assert store(job).save.step == 18
     job.do(Tick(), 5.0)
-    job.stock["n1"] = [job.save_report(job.save(19), SaveEvent.WRITTEN, LOCAL, 1, "host1")]
-    job.take_stock("n1")
+    job.inventory["n1"] = [job.save_report(job.save(19), SaveEvent.WRITTEN, LOCAL, 1, "host1")]
+    job.report_inventory("n1")
     assert store(job).save.step == 19
 
 
@@ -456,10 +456,10 @@ def test_the_exit_code_waits_for_shards_whose_reports_were_lost_with_their_agent
     save = job.written(20, DURABLE, [0])
     job.stop(0, "perdure stop")
     replace_agent(job, "n1")
-    job.gate("n0/0")
+    job.reach_barrier("n0/0")
     assert (job.order("n0").code, job.order("n0").awaits_copy) == (0, True)
-    job.stock["n1"] = [job.save_report(save, SaveEvent.WRITTEN, DURABLE, 1)] * is_written
-    job.take_stock("n1")
+    job.inventory["n1"] = [job.save_report(save, SaveEvent.WRITTEN, DURABLE, 1)] * is_written
+    job.report_inventory("n1")
     if is_written:
         job.report_saves("n0", job.save_report(save, SaveEvent.COMMITTED, DURABLE))
     assert finish(job).code == (0 if is_written else ExitCode.NOT_STORED)

@@ -69,7 +69,7 @@ def test_a_budget_survives_a_failover() -> None:
 def test_a_death_during_planning_counts_against_the_budget() -> None:
     core = CoreHarness((2, 2), with_(respawn=True, max_rank_faults=1)).form()
     core.gone("n0/0")
-    core.gate("n0/1", "n1/0", "n1/1")
+    core.reach_barrier("n0/1", "n1/0", "n1/1")
     core.gone("n1/1")
     core.respawn("n0/0")
     core.respawn("n1/1")
@@ -123,7 +123,7 @@ def test_a_suspect_slot_is_excluded_before_the_job_ends() -> None:
     for _ in range(SAME_FAILURE_LIMIT):
         core.fault("n0/0")
         core.settle()
-    assert core.seats == ["n0/2", "n0/1"]
+    assert core.assigned == ["n0/2", "n0/1"]
     assert "3 identical failures in n0/0 without progress: excluding n0/0" in core.logged("suspect")[0]
     assert "2 ranks, 0 hot spares;" in core.logged("recovered")[-1], "an excluded process is no spare"
 
@@ -190,7 +190,7 @@ def test_a_spare_that_exits_does_not_affect_a_running_job(phase: SlotPhase) -> N
     core.states["n1/0"] = SlotState(Slot("n1/0"), 0, 1, SlotPhase.STARTING)
     core.attach("n1")
     if phase is SlotPhase.AT_BARRIER:
-        core.gate("n1/0")
+        core.reach_barrier("n1/0")
     core.gone("n1/0", 1)
     assert core.phase is JobPhase.RUNNING
     assert core.order("n1").generations == {"n1/0": 2}
@@ -214,11 +214,11 @@ def test_a_slot_whose_spares_keep_dying_at_once_stays_empty() -> None:
 def test_a_rank_replaced_before_its_exit_is_reported_is_not_a_failed_start() -> None:
     core = CoreHarness((2,), with_(respawn=True, active_world_size=1)).form()
     for step in range(2 * (START_FAILURES_LIMIT + 1)):
-        [slot] = core.seats
+        [slot] = core.assigned
         core.report(slot, step=step, phase=SlotPhase.DYING)
         core.fault(slot, FaultKind.SIGNAL, error="")
         core.settle()
-        assert core.seats != [slot]
+        assert core.assigned != [slot]
         core.gone(slot)
         assert core.logged("slot_empty") == []
         core.respawn(slot)
@@ -234,13 +234,13 @@ def test_a_dead_spare_does_not_exclude_its_node(respawn: bool) -> None:
             core.respawn("n0/2")
     core.fault("n0/1")
     core.settle()
-    assert (core.phase, core.seats) == (JobPhase.RUNNING, ["n0/0", "n0/1"])
+    assert (core.phase, core.assigned) == (JobPhase.RUNNING, ["n0/0", "n0/1"])
 
 
 def test_an_exit_before_check_in_is_logged_with_its_code_and_stderr() -> None:
     core = CoreHarness((2, 2))
     core.attach()
-    core.gate("n0/0", "n0/1", "n1/0")
+    core.reach_barrier("n0/0", "n0/1", "n1/0")
     core.gone("n1/1", 3, stderr="Traceback (most recent call last):\n  ...\nKeyError: 'lr'\n")
     code, reason = core.ending
     first, *rest = reason.splitlines()
@@ -269,7 +269,7 @@ def test_an_early_exit_with_code_0_is_a_fault() -> None:
     core = CoreHarness((2, 2), with_(active_world_size=3)).form()
     core.gone("n0/1", 0)
     core.settle()
-    assert core.seats == ["n0/0", "n1/1", "n1/0"]
+    assert core.assigned == ["n0/0", "n1/1", "n1/0"]
     assert "exited with code 0 inside the training code" in core.logged("fault")[0]
 
 
@@ -332,7 +332,7 @@ def test_a_starting_process_is_waited_for_if_too_few_are_ready() -> None:
     """`barrier_timeout` applies to existing ranks, and `startup_timeout` to new processes."""
     core = CoreHarness((2,), with_(respawn=True, min_world_size=2)).form()
     core.gone("n0/1")
-    core.gate("n0/0")
+    core.reach_barrier("n0/0")
     core.states["n0/1"] = SlotState(Slot("n0/1"), 1, 2, SlotPhase.STARTING)
     core.report("n0/1")
     for _ in range(3):
@@ -349,16 +349,16 @@ def test_a_late_exit_status_from_an_earlier_round_does_not_fail_the_job(when: st
     core.report("n0/1", phase=SlotPhase.DYING)
     core.fault("n0/1", FaultKind.SIGNAL, error="")
     core.settle()
-    assert core.seats == ["n0/0", "n1/1", "n1/0"]
+    assert core.assigned == ["n0/0", "n1/1", "n1/0"]
     if when == "before":
         core.gone("n0/1", -9)
-    core.returns(*core.seats)
+    core.returns(*core.assigned)
     if when == "after":
         core.gone("n0/1", -9)
     assert core.phase is JobPhase.RELEASED
-    for slot in core.seats:
+    for slot in core.assigned:
         core.report(slot, phase=SlotPhase.OUTSIDE, functions=1)
-    for slot in core.seats:
+    for slot in core.assigned:
         core.gone(slot, 0)
     assert core.finished is not None
     assert core.finished.code == 0
@@ -367,11 +367,11 @@ def test_a_late_exit_status_from_an_earlier_round_does_not_fail_the_job(when: st
 def test_a_second_resilient_function_is_the_next_round() -> None:
     core = CoreHarness((2, 2), with_(active_world_size=3)).form()
     complete(core)
-    core.gate("n0/0", "n0/1", "n1/0")
+    core.reach_barrier("n0/0", "n0/1", "n1/0")
     assert core.phase is JobPhase.RELEASED
-    core.gate("n1/1")
+    core.reach_barrier("n1/1")
     assert (core.phase, core.index) == (JobPhase.RUNNING, 1)
-    core.enter(*core.seats)
+    core.enter(*core.assigned)
     complete(core)
     for slot in core.states:
         core.gone(slot, 0)
@@ -382,8 +382,8 @@ def test_a_second_resilient_function_is_the_next_round() -> None:
 def test_a_process_that_starts_late_skips_the_completed_functions() -> None:
     core = CoreHarness((2, 2), with_(respawn=True)).form()
     complete(core)
-    core.gate(*core.states)
-    core.enter(*core.seats)
+    core.reach_barrier(*core.states)
+    core.enter(*core.assigned)
     core.gone("n0/0")
     core.settle()
     assert core.phase is JobPhase.PLANNING
@@ -397,13 +397,13 @@ def test_a_process_that_starts_late_skips_the_completed_functions() -> None:
     assert core.order("n0").completed == 1
     core.report("n0/0", phase=SlotPhase.OUTSIDE, functions=1)
     core.report("n0/0", phase=SlotPhase.AT_BARRIER)
-    assert (core.phase, core.seats) == (JobPhase.RUNNING, ["n0/0", "n0/1", "n1/0", "n1/1"])
+    assert (core.phase, core.assigned) == (JobPhase.RUNNING, ["n0/0", "n0/1", "n1/0", "n1/1"])
 
 
 def test_a_rank_that_does_not_call_the_second_function_is_named() -> None:
     core = CoreHarness((2,), with_(forming_timeout=30.0)).form()
     complete(core)
-    core.gate("n0/0")
+    core.reach_barrier("n0/0")
     core.wait()
     code, reason = core.ending
     assert code == 92
@@ -413,7 +413,7 @@ def test_a_rank_that_does_not_call_the_second_function_is_named() -> None:
 def test_forming_without_enough_ranks_names_the_missing() -> None:
     core = CoreHarness((2, 2), with_(forming_timeout=30.0, min_world_size=3), expected=3)
     core.attach()
-    core.gate("n0/0", "n1/0")
+    core.reach_barrier("n0/0", "n1/0")
     core.wait()
     code, reason = core.ending
     assert code == 92
@@ -424,9 +424,9 @@ def test_forming_without_enough_ranks_names_the_missing() -> None:
 def test_forming_with_enough_ranks_starts_without_the_missing() -> None:
     core = CoreHarness((2, 2), with_(forming_timeout=30.0))
     core.attach()
-    core.gate("n0/0", "n0/1", "n1/0")
+    core.reach_barrier("n0/0", "n0/1", "n1/0")
     core.wait()
-    assert core.seats == ["n0/0", "n0/1", "n1/0"]
+    assert core.assigned == ["n0/0", "n0/1", "n1/0"]
     [said] = core.logged("forming_late")
     assert "starting with 3 ranks; missing after 30 s (forming_timeout): ranks n1/1 (starting)" in said
 
@@ -450,7 +450,7 @@ def test_scripts_without_a_resilient_function(codes: tuple[int, int], expected: 
 def test_some_ranks_that_leave_without_calling_the_function_end_the_job() -> None:
     core = CoreHarness((2,))
     core.attach()
-    core.gate("n0/0")
+    core.reach_barrier("n0/0")
     core.gone("n0/1", 0)
     assert core.ending[0] == 1
     assert "exited with code 0 without reaching it: n0/1 (gone)" in core.ending[1]

@@ -20,11 +20,11 @@ def evict(core, *agents):
 
 
 def stop_ranks(core):
-    seats = core.seats
-    for slot in seats:
+    assigned = core.assigned
+    for slot in assigned:
         core.passed(slot, 7)
-    core.returns(*seats, left=True)
-    core.gate(*seats)
+    core.returns(*assigned, left=True)
+    core.reach_barrier(*assigned)
 
 
 def leave(core, agent):
@@ -48,7 +48,7 @@ def test_an_evicted_node_is_drained_and_the_job_shrinks():
     assert core.now == pytest.approx(before + GATHER_S)
     assert (core.order("n0").hold, core.order("n0").ends, core.order("n1").drained) == (True, False, True)
     stop_ranks(core)
-    assert (core.index, core.seats) == (1, ["n0/0", "n2/0"])
+    assert (core.index, core.assigned) == (1, ["n0/0", "n2/0"])
     assert [kill.planned for kill in core.order("n1").kill] == [True]
     assert core.state.budget.rank_faults == 0
 
@@ -63,10 +63,10 @@ def test_sigterm_to_all_agents_stops_the_job(is_slow):
     assert core.order("n0").ends
     assert core.order("n1").ends
     assert bool(core.logged("planned")) == is_slow
-    for slot in core.seats:
+    for slot in core.assigned:
         core.passed(slot, 7)
-    core.returns(*core.seats, left=True)
-    for slot in core.seats:
+    core.returns(*core.assigned, left=True)
+    for slot in core.assigned:
         core.report(slot, phase=SlotPhase.OUTSIDE)
         core.gone(slot, 0)
     assert (core.ending[0], core.index) == (ExitCode.TERMINATED, 0)
@@ -84,8 +84,8 @@ def test_the_survivors_wait_for_the_replacement_of_an_evicted_node():
     (waiting,) = core.logged("replacement")
     assert "300 s (replacement_timeout) for 1 node to replace n0" in waiting
     replace(core, "n0")
-    core.gate("n0/0")
-    assert (core.index, core.seats) == (1, ["n0/0", "n1/0"])
+    core.reach_barrier("n0/0")
+    assert (core.index, core.assigned) == (1, ["n0/0", "n1/0"])
     assert core.order("n1").assignments[0].generation == 1
     assert not core.order("n0").drained
 
@@ -113,8 +113,8 @@ def test_a_replacement_may_still_be_starting_at_the_deadline_and_each_loss_gets_
     replace(core, "n1")
     core.wait()
     assert core.state.replacement_is_late
-    core.gate("n1/0")
-    core.enter(*core.seats)
+    core.reach_barrier("n1/0")
+    core.enter(*core.assigned)
     lose(core, "n1")
     assert (core.index, core.phase, len(core.logged("replacement"))) == (1, JobPhase.PLANNING, 2)
 
@@ -166,13 +166,13 @@ def test_a_node_that_is_evicted_before_the_first_round_is_awaited_again():
     evict(core, "n1")
     core.wait()
     assert (core.order("n1").phase, core.order("n1").drained) == (Phase.HOLD, True)
-    core.gate("n0/0")
+    core.reach_barrier("n0/0")
     core.gone("n1/0", 0)
     core.link_lost("n1")
     assert core.phase is JobPhase.FORMING
     replace(core, "n1")
-    core.gate("n1/0")
-    assert core.seats == ["n0/0", "n1/0"]
+    core.reach_barrier("n1/0")
+    assert core.assigned == ["n0/0", "n1/0"]
 
 
 def test_an_unmodified_script_that_exits_with_0_on_sigterm_is_not_complete():

@@ -45,6 +45,6 @@ def test_restarts_without_progress_are_counted_across_an_upgrade(step: int, ends
     core = CoreHarness((2,), settings, past=AttemptCarryover(step=7, rank_faults=2, restarts=2)).form()
     core.report("n0/0", step=step)
     core.fault("n0/0")
-    core.gate(*core.states)
+    core.reach_barrier(*core.states)
     assert core.state.budget.rank_faults == 3
     assert ("num_in_job_restarts=2" in core.state.reason) is ends

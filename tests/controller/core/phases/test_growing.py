@@ -19,7 +19,7 @@ def test_nodes_that_join_together_share_one_restart():
     core.ready("n2")
     assert core.after(1) == "growing from 2 to 6 ranks with host1, host2 (grow_wait)"
     core.restart()
-    assert (core.index, len(core.seats), core.seats[:2]) == (1, 6, ["n0/0", "n0/1"])
+    assert (core.index, len(core.assigned), core.assigned[:2]) == (1, 6, ["n0/0", "n0/1"])
     assert not core.after(100)
     assert (core.state.budget.rank_faults, core.job.deadline()) == (0, None)
 
@@ -38,7 +38,7 @@ def test_further_nodes_remain_hot_spares(given):
     core.restart()
     core.join("n3")
     assert not core.after(100)
-    assert (len(core.seats), len(hot_spares(core.state))) == (4, 4)
+    assert (len(core.assigned), len(hot_spares(core.state))) == (4, 4)
 
 
 @pytest.mark.parametrize("given", [{"grow_wait": OFF}, {"least": 0}, {"world_size_multiple_of": 4, "present": 2}])
@@ -85,7 +85,7 @@ def test_a_fault_during_the_wait_causes_the_only_restart():
     core.fault("n0/0")
     core.after(20)
     core.settle()
-    assert (len(core.seats), core.after(100)) == (4, "")
+    assert (len(core.assigned), core.after(100)) == (4, "")
 
 
 def test_a_new_controller_still_grows_the_job():
@@ -98,10 +98,10 @@ def test_a_new_controller_still_grows_the_job():
 
 def test_a_node_beyond_a_fixed_number_trains_only_as_a_replacement_or_on_request():
     core = Elastic(present=4, least=2, most=2)
-    assert len(core.seats) == 4
+    assert len(core.assigned) == 4
     core.silent("n1")
     core.settle()
-    assert (core.seats, core.logged("smaller_world")) == (["n0/0", "n0/1", "n2/0", "n2/1"], [])
+    assert (core.assigned, core.logged("smaller_world")) == (["n0/0", "n0/1", "n2/0", "n2/1"], [])
     core.do(OperatorAsked(OperatorRequest("1", Action.GROW, "ada")))
     core.restart()
-    assert len(core.seats) == 6
+    assert len(core.assigned) == 6

@@ -48,7 +48,7 @@ def between_rounds(**settings):
     job = trained(respawn=True, **settings)
     job.report("n0/0", step=18)
     job.gone("n1/0")
-    job.gate("n0/0")
+    job.reach_barrier("n0/0")
     assert job.phase is JobPhase.PLANNING
     return job
 
@@ -90,7 +90,7 @@ def test_a_replica_provides_the_shard_of_a_lost_node():
 
 def test_a_replica_provides_the_shard_of_a_node_whose_last_write_has_failed():
     job = replicated()
-    job.returns(*job.seats)
+    job.returns(*job.assigned)
     job.written(18, DURABLE, ranks=[1])
     job.report_saves("n0", job.save_report(job.save(18), SaveEvent.FAILED, DURABLE, 0, why="read-only"))
     assert (job.pruned("n0", DURABLE), job.pruned("n1", DURABLE)) == ([], [18])
@@ -178,7 +178,7 @@ def test_the_copy_stays_although_a_later_round_has_committed_a_lower_step():
 @pytest.mark.parametrize("is_failover", [True, False])
 def test_the_last_commit_is_awaited_while_its_agent_reconnects(is_failover):
     job = trained()
-    job.returns(*job.seats)
+    job.returns(*job.assigned)
     save = job.written(20, DURABLE)
     leave(job)
     if is_failover:
@@ -282,7 +282,7 @@ def test_nothing_is_copied(reason):
 def test_the_end_waits_for_the_writer_of_a_rank_that_was_killed_after_the_training():
     job = SavingHarness((1, 1), replace(BOTH, non_persistent_local_ckpt_dir=None)).open()
     save = job.written(20, DURABLE, [0])
-    job.returns(*job.seats)
+    job.returns(*job.assigned)
     for slot in job.states:
         job.report(slot, phase=SlotPhase.OUTSIDE, functions=1)
     job.gone("n0/0", 0)

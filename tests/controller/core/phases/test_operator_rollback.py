@@ -94,8 +94,8 @@ def test_a_checkpoint_that_the_ledger_has_forgotten_is_searched_while_the_ranks_
     oldest = core.found(0, save=core.save(1))
     core.ask(Action.ROLLBACK, step=1)
     assert (core.phase, core.orders("n1").search[1], core.outcome()) == (JobPhase.RUNNING, 1, None)
-    core.stock["n0"] = [oldest] * is_found
-    core.take_stock("n0", included_step=1)
+    core.inventory["n0"] = [oldest] * is_found
+    core.report_inventory("n0", included_step=1)
     assert core.orders("n1").search is None
     if is_found:
         core.reply(35, 35)
@@ -135,7 +135,7 @@ def test_a_rollback_that_the_home_has_not_stored_is_no_success():
 def test_the_next_round_waits_for_all_ranks_and_a_stuck_one_is_killed(respawn):
     core = trained(respawn=respawn, min_world_size=1, granularity="rank")
     ask(core, 10)
-    core.gate("n0/0")
+    core.reach_barrier("n0/0")
     core.fail_over()
     assert (core.phase, core.order("n1").kill) == (JobPhase.PLANNING, ())
     core.wait()
@@ -143,7 +143,7 @@ def test_the_next_round_waits_for_all_ranks_and_a_stuck_one_is_killed(respawn):
     core.gone("n1/0")
     assert core.phase is JobPhase.PLANNING
     core.respawn("n1/0")
-    assert (core.index, len(core.seats), core.resumed) == (1, 2, (10, "durable"))
+    assert (core.index, len(core.assigned), core.resumed) == (1, 2, (10, "durable"))
 
 
 def test_a_stop_before_the_next_round_misses_no_checkpoint():
@@ -323,8 +323,8 @@ def test_a_job_that_keeps_failing_before_its_next_step_still_goes_back():
     core.restart()
     core.reply(30, 30)
     core.fault("n1/0")
-    core.gate(*core.seats)
-    core.enter(*core.seats)
+    core.reach_barrier(*core.assigned)
+    core.enter(*core.assigned)
     come_back(core)
     assert core.resumed == (10, "durable")
 
@@ -332,7 +332,7 @@ def test_a_job_that_keeps_failing_before_its_next_step_still_goes_back():
 def test_the_checkpoint_of_a_reload_does_not_displace_the_target():
     core = trained(steps=(10, 20), most_recent_k=2, save_interval=10)
     core.ask(Action.RELOAD)
-    for slot in core.seats:
+    for slot in core.assigned:
         core.passed(slot, 25)
     core.published(core.state.stop.step)
     assert core.pruned("n0", Tier.DURABLE) == []

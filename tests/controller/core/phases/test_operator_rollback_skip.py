@@ -38,7 +38,7 @@ def skip(core, step, *ranges):
     go_back(core, step, *ranges)
     come_back(core)
     core.stored = core.orders("n0").training
-    core.take_stock("n0", included_step=step)
+    core.report_inventory("n0", included_step=step)
 
 
 def skipped(core):

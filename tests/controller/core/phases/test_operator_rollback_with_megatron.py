@@ -43,7 +43,7 @@ def go_back(core, step=10):
 def record(core, step=10):
     core.do(FrameworkCheckpoint(step, core.index))
     core.stored = core.orders("n0").training
-    core.take_stock("n0", included_step=step)
+    core.report_inventory("n0", included_step=step)
 
 
 @both_kinds

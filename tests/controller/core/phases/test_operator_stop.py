@@ -26,7 +26,7 @@ def is_final(core):
 
 
 def finished(core):
-    core.returns(*core.seats, left=True)
+    core.returns(*core.assigned, left=True)
     leave(core)
     while core.phase is not JobPhase.ENDED:
         core.wait()

@@ -17,7 +17,7 @@ from .planned_restarts import SAVING, ask, come_back, leave, running
 
 
 def exit_for_relaunch(core: SavingHarness, step: int) -> None:
-    for slot in core.seats:
+    for slot in core.assigned:
         core.report(slot, phase=SlotPhase.RETURNED, left=True, step=step, exit_step=step, exit_code=0)
 
 
@@ -36,11 +36,11 @@ def test_a_relaunch_is_a_fault_only_without_progress() -> None:
 def test_a_stop_during_the_save_for_a_relaunch_ends_the_job_at_that_step() -> None:
     core = running(layout=(1, 1))
     core.stop(0, "the operator")
-    for slot in core.seats:
+    for slot in core.assigned:
         core.passed(slot, 3)
     core.published(3)
     exit_for_relaunch(core, 3)
-    for slot in core.seats:
+    for slot in core.assigned:
         core.report(slot, phase=SlotPhase.OUTSIDE, functions=1)
         core.gone(slot, 0)
     assert (core.index, core.ending[0]) == (0, 0)
@@ -54,7 +54,7 @@ def test_a_drained_node_is_replaced_and_no_step_is_lost() -> None:
     leave(core, 8)
     assert (core.phase, core.order("n0").phase) == (JobPhase.PLANNING, Phase.ABORT)
     come_back(core)
-    assert (core.index, core.seats, core.resumed) == (1, ["n0/0", "n2/0"], (8, "durable"))
+    assert (core.index, core.assigned, core.resumed) == (1, ["n0/0", "n2/0"], (8, "durable"))
     assert [(kill.slot, kill.planned) for kill in core.order("n1").kill] == [("n1/0", True)]
     core.gone("n1/0", killed_by="drained")
     assert core.order("n1").generations == {}, "it is not replaced"
@@ -69,7 +69,7 @@ def test_a_drained_node_is_replaced_and_no_step_is_lost() -> None:
 def test_the_next_round_waits_until_the_last_checkpoint_is_usable(order: tuple[str, ...]) -> None:
     core = running()
     ask(core, Action.DRAIN, "1")
-    for slot in core.seats:
+    for slot in core.assigned:
         core.passed(slot, 4)
     save = core.written(5, Tier.DURABLE)
     for slot in order:
@@ -86,12 +86,12 @@ def test_a_function_that_completes_first_is_not_run_again(before: int) -> None:
     """before: the ranks that had returned when the request arrived."""
     core = running()
     core.published(5)
-    core.returns(*core.seats[:before])
+    core.returns(*core.assigned[:before])
     if before < 2:
         assert ask(core, Action.DRAIN, "host1") == ""
-    for slot in core.seats:
+    for slot in core.assigned:
         core.passed(slot, 7)
-    core.returns(*core.seats[before:])
+    core.returns(*core.assigned[before:])
     assert core.phase is JobPhase.RELEASED
     core.do(Opened("job", 1, 2, 3, core.settings))
     core.attach()
@@ -105,7 +105,7 @@ def test_a_fault_during_a_planned_restart_leads_to_the_same_round() -> None:
     ask(core, Action.DRAIN, "host1")
     core.fault("n0/0")
     core.settle()
-    assert core.seats == ["n0/0", "n2/0"]
+    assert core.assigned == ["n0/0", "n2/0"]
     assert not core.order("n0").hold
 
 
@@ -115,7 +115,7 @@ def test_a_drained_node_is_reused_if_the_job_would_end_without_it() -> None:
     core.silent("n2")
     core.fault("n0/0")
     core.settle()
-    assert (core.index, core.seats) == (1, ["n0/0", "n1/0"])
+    assert (core.index, core.assigned) == (1, ["n0/0", "n1/0"])
     assert not core.order("n1").kill
 
 
@@ -135,10 +135,10 @@ def test_a_fault_cancels_the_timer_of_the_planned_restart(later_s: float) -> Non
 def test_the_wait_for_the_commit_times_out() -> None:
     core = running()
     ask(core, Action.DRAIN, "1")
-    for slot in core.seats:
+    for slot in core.assigned:
         core.passed(slot, 4)
     core.written(5, Tier.DURABLE)
-    core.returns(*core.seats, left=True)
+    core.returns(*core.assigned, left=True)
     core.wait()
     assert core.phase is JobPhase.PLANNING
 
@@ -146,10 +146,10 @@ def test_the_wait_for_the_commit_times_out() -> None:
 def test_the_restart_proceeds_if_ranks_stop_after_the_deadline() -> None:
     core = running()
     ask(core, Action.DRAIN, "host1")
-    for slot in core.seats:
+    for slot in core.assigned:
         core.passed(slot, -1)
     core.wait()
-    core.returns(core.seats[0])
+    core.returns(core.assigned[0])
     core.wait()
     core.locate()
     assert core.phase is JobPhase.ABORTING
@@ -159,12 +159,12 @@ def test_without_should_stop_the_next_checkpoint_ends_the_round() -> None:
     core = running()
     core.published(10)
     ask(core, Action.DRAIN, "host1")
-    for slot in core.seats:
+    for slot in core.assigned:
         core.passed(slot, -1)
     assert core.phase is JobPhase.RUNNING, "what came after step 10 would be lost"
     core.published(20)
     assert core.phase is JobPhase.PLANNING
-    core.gate(*core.seats)
+    core.reach_barrier(*core.assigned)
     assert core.resumed == (20, "durable")
 
 
@@ -172,13 +172,13 @@ def test_the_round_does_not_end_before_that_checkpoint_is_usable() -> None:
     core = running()
     core.published(10)
     ask(core, Action.DRAIN, "host1")
-    for slot in core.seats:
+    for slot in core.assigned:
         core.passed(slot, -1)
     core.wait()
     save = core.written(20, Tier.DURABLE)
     assert core.phase is JobPhase.RUNNING, "it has no final name yet"
     core.report_saves("n0", core.save_report(save, SaveEvent.COMMITTED, Tier.DURABLE))
-    core.gate(*core.seats)
+    core.reach_barrier(*core.assigned)
     assert core.resumed == (20, "durable")
 
 
@@ -195,7 +195,7 @@ def test_the_wait_for_a_ranks_step_times_out() -> None:
 def test_ranks_that_never_stop_are_not_interrupted() -> None:
     core = running()
     ask(core, Action.DRAIN, "host1")
-    for slot in core.seats:
+    for slot in core.assigned:
         core.passed(slot, -1)
     began = core.now
     core.wait()
@@ -207,7 +207,7 @@ def test_ranks_that_never_stop_are_not_interrupted() -> None:
 def test_a_rank_that_does_not_stop_with_the_others_is_a_fault() -> None:
     core = running()
     ask(core, Action.DRAIN, "host2")
-    for slot in core.seats:
+    for slot in core.assigned:
         core.passed(slot, 3)
     core.returns("n0/0")
     core.wait()
@@ -226,7 +226,7 @@ def test_new_code_is_run_by_new_processes() -> None:
     for slot in list(core.states):
         core.gone(slot, killed_by="replaced by a new process")
         core.respawn(slot)
-    core.enter(*core.seats)
+    core.enter(*core.assigned)
     assert (core.index, core.resumed) == (1, (3, "durable"))
     assert core.state.budget.rank_faults == 0
 
@@ -248,7 +248,7 @@ def test_a_drained_node_may_be_shut_down() -> None:
 def test_a_job_that_stops_at_exit_interval_logs_that(step: int, reason: str) -> None:
     core = running(settings=msgspec.structs.replace(SAVING, exit_interval=5))
     core.published(step)
-    core.returns(*core.seats, exit_step=10 if step == 10 else 0)
+    core.returns(*core.assigned, exit_step=10 if step == 10 else 0)
     for slot in core.states:
         core.gone(slot, 0)
     assert core.ending == (0, reason)
@@ -265,7 +265,7 @@ def test_the_end_at_exit_interval_names_the_last_step_of_the_training() -> None:
     core = running(settings=msgspec.structs.replace(SAVING, exit_interval=5))
     core.do(PlannedSteps(0, 500))
     core.published(10)
-    core.returns(*core.seats, exit_step=10)
+    core.returns(*core.assigned, exit_step=10)
     assert end_of(core) == (0, "stopped after step 10 of 500 (exit_interval=5)")
 
 
@@ -284,9 +284,9 @@ def test_megatrons_own_exit_is_a_stop_if_it_has_trained_and_has_steps_left(step:
     core.do(PlannedSteps(0, 500))
     core.do(TrainingPhase(0, may_be_training=not has_trained))
     core.published(step)
-    for slot in core.seats:
+    for slot in core.assigned:
         core.report(slot, step=step)
-    core.returns(*core.seats)
+    core.returns(*core.assigned)
     is_stop = has_trained and step < 500
     code, reason = end_of(core)
     assert (code, reason.partition(" (")[0]) == (0, "stopped after step 10 of 500" if is_stop else "completed")
@@ -301,7 +301,7 @@ def test_a_drained_node_gets_no_new_processes() -> None:
     for slot in ("n0/0", "n2/0"):
         core.gone(slot, killed_by="replaced by a new process")
         core.respawn(slot)
-    assert core.seats == ["n0/0", "n2/0"]
+    assert core.assigned == ["n0/0", "n2/0"]
     assert not core.order("n1").generations
     assert [kill.slot for kill in core.order("n1").kill] == ["n1/0"]
 
@@ -317,32 +317,32 @@ def test_a_refused_drain_names_the_slots_that_granularity_would_exclude() -> Non
 def test_the_world_grows_by_the_slots_that_joined_later() -> None:
     core = SavingHarness((1, 1, 1), msgspec.structs.replace(SAVING, elastic_wait=1.0))
     core.attach("n0", "n1")
-    core.take_stock("n0")
-    core.take_stock("n1")
-    core.gate("n0/0", "n1/0")
+    core.report_inventory("n0")
+    core.report_inventory("n1")
+    core.reach_barrier("n0/0", "n1/0")
     core.wait()
-    core.enter(*core.seats)
+    core.enter(*core.assigned)
     assert "cannot grow beyond 2 ranks with 0 hot spares" in ask(core, Action.GROW)
     core.attach("n2")
-    core.take_stock("n2")
+    core.report_inventory("n2")
     assert "still starting: n2/0" in ask(core, Action.GROW), "the others would wait for it"
-    core.gate("n2/0")
+    core.reach_barrier("n2/0")
     assert ask(core, Action.GROW) == ""
     leave(core, 6)
     come_back(core)
-    assert core.seats == ["n0/0", "n1/0", "n2/0"]
+    assert core.assigned == ["n0/0", "n1/0", "n2/0"]
 
 
 def test_a_stop_during_a_planned_restart_ends_the_job_after_the_same_step() -> None:
     core = running()
     ask(core, Action.DRAIN, "host1")
-    for slot in core.seats:
+    for slot in core.assigned:
         core.passed(slot, 7)
     core.stop()
     assert core.order("n0").ends
     assert core.order("n0").stop_step == 8
     core.published(8)
-    core.returns(*core.seats, left=True)
+    core.returns(*core.assigned, left=True)
     assert core.phase is JobPhase.RELEASED
 
 
@@ -379,7 +379,7 @@ def test_a_host_list_is_drained_in_one_restart(target: str) -> None:
     for slot in ("n0/0", "n1/0"):
         core.gone(slot, killed_by="drained")
     come_back(core)
-    assert (core.phase, core.job.state.round.index, sorted(core.seats)) == (JobPhase.RUNNING, 1, ["n2/0", "n3/0"])
+    assert (core.phase, core.job.state.round.index, sorted(core.assigned)) == (JobPhase.RUNNING, 1, ["n2/0", "n3/0"])
 
 
 @pytest.mark.parametrize(
@@ -414,7 +414,7 @@ def test_a_planned_restart_survives_a_failover() -> None:
     core.attach()
     leave(core, 8)
     come_back(core)
-    assert core.seats == ["n0/0", "n2/0"]
+    assert core.assigned == ["n0/0", "n2/0"]
 
 
 def test_perdure_stop_is_an_orderly_end() -> None:

@@ -102,7 +102,7 @@ def test_a_kept_checkpoint_is_neither_deleted_nor_counted():
     assert core.pruned("n0", Tier.DURABLE) == [9]
 
     later = OperatedHarness(most_recent_k=1)
-    later.stock["n0"] = [later.found(8, is_kept=True), later.found(10)]
+    later.inventory["n0"] = [later.found(8, is_kept=True), later.found(10)]
     later.open().published(11)
     assert later.pruned("n0", Tier.DURABLE) == [10]
 

@@ -23,8 +23,8 @@ def test_a_death_restarts_all_ranks_and_only_the_dead_one_is_logged() -> None:
     renew(core, "n0/0", "n1/0", "n1/1")
     assert core.phase is JobPhase.PLANNING
     renew(core, "n0/1")
-    assert (core.phase, core.index, core.seats) == (JobPhase.RUNNING, 1, ["n0/0", "n0/1", "n1/0", "n1/1"])
-    core.enter(*core.seats)
+    assert (core.phase, core.index, core.assigned) == (JobPhase.RUNNING, 1, ["n0/0", "n0/1", "n1/0", "n1/1"])
+    core.enter(*core.assigned)
     (said,) = core.logged("recovered")
     assert "takes rank" not in said
     assert "after rank 1 (n0/1): killed by SIGKILL" in said
@@ -45,7 +45,7 @@ def test_the_agents_get_their_group_rank() -> None:
 
 def test_ranks_that_were_stopped_are_not_logged_as_complete() -> None:
     core = plain(2)
-    core.enter(*core.seats)
+    core.enter(*core.assigned)
     core.stop()
     core.returns("n0/0", "n0/1")
     assert core.logged("complete") == ["round 0 is over: ranks 0-1 stopped on request"]
@@ -68,7 +68,7 @@ def test_the_exception_in_stderr_is_the_fault_and_a_victim_is_not_the_cause() ->
     core.gone("n0/0", 1)
     core.gone("n0/1", -signal.SIGKILL)
     renew(core, "n0/0", "n0/1")
-    core.enter(*core.seats)
+    core.enter(*core.assigned)
     (said,) = core.logged("recovered")
     assert "after rank 1 (n0/1): killed by SIGKILL; victims: rank 0" in said
 
@@ -78,7 +78,7 @@ def test_an_oom_kill_outranks_an_earlier_hang() -> None:
     core.fault("n0/0", FaultKind.SOFT_HANG)
     core.gone("n0/0", -signal.SIGKILL, oom=True)
     renew(core, "n0/0", "n0/1")
-    core.enter(*core.seats)
+    core.enter(*core.assigned)
     assert "out of memory (OOM)" in core.logged("recovered")[0]
 
 
@@ -95,10 +95,10 @@ def test_an_elastic_job_does_not_wait_long_for_the_rest(arrived: int) -> None:
     core = CoreHarness((1, 1, 1), msgspec.structs.replace(REPLACED, min_world_size=2, elastic_wait=30.0))
     for agent in list(core.nodes)[:arrived]:
         core.attach(agent)
-        core.gate(f"{agent}/0")
+        core.reach_barrier(f"{agent}/0")
     core.wait()
     if arrived == 2:
-        assert (core.phase, core.seats, core.now) == (JobPhase.RUNNING, ["n0/0", "n1/0"], pytest.approx(30, abs=1))
+        assert (core.phase, core.assigned, core.now) == (JobPhase.RUNNING, ["n0/0", "n1/0"], pytest.approx(30, abs=1))
     else:
         assert core.ending[0] in (ExitCode.NOT_FORMED, ExitCode.REQUEUE)
         assert core.now > REPLACED.forming_timeout - 1
@@ -108,14 +108,14 @@ def test_an_elastic_job_waits_for_the_checkpoint_inventory() -> None:
     """`elastic_wait` passes first while a rank is missing, and then while only an inventory is missing."""
     core = SavingHarness((1, 1, 1), msgspec.structs.replace(BOTH, save=None, min_world_size=2, elastic_wait=10.0))
     core.attach("n0", "n1")
-    core.gate("n0/0", "n1/0")
+    core.reach_barrier("n0/0", "n1/0")
     assert Timer.ENOUGH not in core.state.timers, "no inventory has arrived"
-    core.take_stock("n0")
-    core.take_stock("n1")
+    core.report_inventory("n0")
+    core.report_inventory("n1")
     core.do(Tick(), 9.0)
     core.attach("n2")
-    core.gate("n2/0")
+    core.reach_barrier("n2/0")
     core.do(Tick(), 9.0)
     assert core.phase is JobPhase.FORMING
-    core.take_stock("n2")
+    core.report_inventory("n2")
     assert (core.phase, core.state.round.size) == (JobPhase.RUNNING, 3)

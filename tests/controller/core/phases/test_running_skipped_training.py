@@ -23,7 +23,7 @@ def restarted(*phases):
 
 def test_a_restart_that_skips_the_rest_of_the_training_fails():
     core = restarted(BEGUN)
-    core.returns(*core.seats)
+    core.returns(*core.assigned)
     code, reason = core.ending
     assert code == ExitCode.FAILED
     assert reason == Mentions("round 0", "not finished", "round 1", "before its loop")
@@ -32,7 +32,7 @@ def test_a_restart_that_skips_the_rest_of_the_training_fails():
 @pytest.mark.parametrize("phases", [(), (BEGUN, ENDED)], ids=["without perdure's loop", "finished"])
 def test_a_restart_may_skip_any_other_training(phases):
     core = restarted(*phases)
-    core.returns(*core.seats)
+    core.returns(*core.assigned)
     assert core.phase is JobPhase.RELEASED
 
 
@@ -44,7 +44,7 @@ def test_a_restart_that_reaches_the_loop_completes(is_reported):
         core.do(BEGUN)  # sent again after a failover
     else:
         core.report("n1/0", step=5)
-    core.returns(*core.seats)
+    core.returns(*core.assigned)
     assert core.phase is JobPhase.RELEASED
 
 
@@ -52,5 +52,5 @@ def test_the_training_of_an_earlier_function_is_not_missed():
     core = SavingHarness().open()
     core.do(BEGUN)
     core.next_function()
-    core.returns(*core.seats)
+    core.returns(*core.assigned)
     assert core.phase is JobPhase.RELEASED

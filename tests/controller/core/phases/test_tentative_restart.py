@@ -23,7 +23,7 @@ def outcomes(core):
 
 
 def all_report(core, **changes):
-    for slot in core.seats:
+    for slot in core.assigned:
         core.report(slot, **changes)
 
 
@@ -56,7 +56,7 @@ def test_a_drain_is_undone_only_when_all_ranks_wait():
     assert not core.order("n1").drained
     assert "EDQUOT" in outcomes(core)[0]
     core.restart()
-    assert core.seats == ["n0/0", "n1/0"]
+    assert core.assigned == ["n0/0", "n1/0"]
 
 
 def test_a_second_request_ignores_the_replies_to_the_first():
@@ -71,7 +71,7 @@ def test_a_second_request_ignores_the_replies_to_the_first():
     assert core.order("n0").tentative
     core.published(21)
     assert not core.order("n0").tentative
-    core.returns(*core.seats, left=True)
+    core.returns(*core.assigned, left=True)
     come_back(core)
     assert (core.resumed, outcomes(core)[1:]) == ((21, "durable"), [""])
 
@@ -135,5 +135,5 @@ def test_growth_is_tried_again_after_a_pause():
 def test_the_command_learns_of_steps_that_are_lost_after_all():
     core = stopping_at(8)
     fail(core, 8)
-    core.returns(*core.seats, left=True)
+    core.returns(*core.assigned, left=True)
     assert "step 8 is missing" in outcomes(core)[0]

@@ -19,7 +19,7 @@ def started(spares=1, past=None, **settings):
 
 def raise_in(core, rank, error):
     """Report the fault that a rank makes of `error`, and return it."""
-    state = core.states[core.seats[rank]]
+    state = core.states[core.assigned[rank]]
     try:
         raise error
     except Exception as raised:
@@ -34,7 +34,7 @@ def in_turns(core, ranks):
 
 
 def runs_on(core, agent):
-    return core.phase is JobPhase.RUNNING and any(slot.startswith(agent) for slot in core.seats)
+    return core.phase is JobPhase.RUNNING and any(slot.startswith(agent) for slot in core.assigned)
 
 
 def excluded(core):
@@ -45,13 +45,13 @@ def excluded(core):
 
 def fail(core, ranks, **fault):
     for rank in ranks:
-        core.fault(core.seats[rank], step=5, **fault)
+        core.fault(core.assigned[rank], step=5, **fault)
     core.settle()
 
 
 def fail_on(core, agent, **fault):
     while runs_on(core, agent):
-        ranks = [rank for rank, slot in enumerate(core.seats) if slot.startswith(agent)]
+        ranks = [rank for rank, slot in enumerate(core.assigned) if slot.startswith(agent)]
         fail(core, in_turns(core, ranks), **fault)
 
 

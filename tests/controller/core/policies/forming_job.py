@@ -13,5 +13,5 @@ def forming(layout=(2, 2), **launchers):
 
 
 def start(core):
-    core.gate(*core.states)
-    core.enter(*core.seats)
+    core.reach_barrier(*core.states)
+    core.enter(*core.assigned)

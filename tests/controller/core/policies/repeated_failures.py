@@ -13,7 +13,7 @@ SETTINGS = msgspec.structs.replace(BOTH, respawn=True, num_job_retries_on_failur
 def trained(*steps, earlier=(), **settings):
     """Return a job that has committed `steps`, and has found the `earlier` ones of another job."""
     core = SavingHarness((2,), msgspec.structs.replace(SETTINGS, **settings))
-    core.stock["n0"] = [core.found(step) for step in earlier]
+    core.inventory["n0"] = [core.found(step) for step in earlier]
     core.open()
     for step in steps:
         core.published(step)

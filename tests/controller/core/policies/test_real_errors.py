@@ -75,7 +75,7 @@ def fail_round(core, row, is_verbose):
         assert row.reason in fault.message.partition("\n")[0]
         assert fault.has_failed_device is (row.readable == "no")
     if row.ranks.endswith("3 dies"):
-        core.fault(core.seats[3], FaultKind.SIGNAL, code=9, error="")
+        core.fault(core.assigned[3], FaultKind.SIGNAL, code=9, error="")
     core.locate()
     cause = core.state.round.faults.attribute().cause
     assert cause.rank in {"rank 3": [3], "n1": [2, 3], "the first": ranks[:1]}[row.root_cause]

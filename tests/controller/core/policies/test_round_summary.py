@@ -26,7 +26,7 @@ def console_of(core):
 )
 def test_the_console_has_the_root_cause_once_and_the_files_have_every_fault(faults, cause):
     core = CoreHarness(settings=RANK).form()
-    for slot, fault in zip(core.seats, faults, strict=False):
+    for slot, fault in zip(core.assigned, faults, strict=False):
         core.fault(slot, **fault)
     core.settle()
     console = console_of(core)
@@ -38,7 +38,7 @@ def test_the_console_has_the_root_cause_once_and_the_files_have_every_fault(faul
 @pytest.mark.parametrize(("first", "cause"), [(OWN, "boom"), (OF_VICTIM, "no progress")])
 def test_a_timeout_after_another_ranks_fault_is_on_the_console_only_as_the_root_cause(first, cause):
     core = CoreHarness(settings=RANK).form()
-    failed, waiting, *_ = core.seats
+    failed, waiting, *_ = core.assigned
     core.fault(failed, **first)
     core.fault(waiting, FaultKind.SOFT_HANG, message="no progress")
     core.settle()
@@ -53,7 +53,7 @@ def test_no_rank_is_the_root_cause_if_all_processes_were_lost():
     core.processes["n0"] += 100
     core.states = dict(CoreHarness((2,), RANK).states)
     core.attach("n0")
-    core.gate(*core.states)
+    core.reach_barrier(*core.states)
     core.settle()
     assert console_of(core).endswith("all processes were lost")
 
@@ -66,7 +66,7 @@ def test_a_restart_for_a_rejected_result_names_its_cause():
 
 def test_a_result_that_all_ranks_reject_is_named_too():
     core = rejections.job((1, 1))
-    for slot in core.seats:
+    for slot in core.assigned:
         rejections.check(core, slot, rejections.NAN)
         core.fault(slot, error="ResultRejected", step=rejections.STEP)
     core.settle()
@@ -77,10 +77,10 @@ def test_a_result_that_all_ranks_reject_is_named_too():
 def test_the_console_says_if_a_survivor_has_kept_its_process(mode, is_in_process):
     core = CoreHarness((1, 1), replace(RANK, restart_mode=mode)).form()
     core.gone("n0/0")
-    core.gate("n1/0")
+    core.reach_barrier("n1/0")
     core.respawn("n0/0")
     core.renew()
-    core.enter(*core.seats)
+    core.enter(*core.assigned)
     assert len(core.logged("recovered")) == 1
     assert ("in-process restart" in console_of(core)) == is_in_process
 
@@ -91,12 +91,12 @@ def test_the_kind_of_restart_is_right_after_a_fault_before_the_survivor_has_ente
     core.is_single_use = is_single_use
     core.form()
     core.gone("n0/0")
-    core.gate("n1/0")
+    core.reach_barrier("n1/0")
     core.respawn("n0/0")
     core.renew()
     core.enter("n0/0")
     core.gone("n0/0")
-    core.gate("n1/0")
+    core.reach_barrier("n1/0")
     core.respawn("n0/0")
     core.settle()
     last_line = console_of(core).splitlines()[-1]
@@ -107,7 +107,7 @@ def test_the_kind_of_restart_is_right_after_a_fault_before_the_survivor_has_ente
 def test_the_console_has_an_error_that_ends_a_stop():
     core = CoreHarness(settings=RANK).form()
     core.stop()
-    core.fault(core.seats[0], **OF_VICTIM)
+    core.fault(core.assigned[0], **OF_VICTIM)
     assert console_of(core).count("reset") == 1
 
 
@@ -125,11 +125,11 @@ def test_a_recovery_without_a_checkpoint_starts_over_unless_the_script_may_have_
     core = CoreHarness(settings=RANK).form()
     core.state.settings = replace(RANK, save=save)
     core.do(report)
-    core.fault(core.seats[0])
+    core.fault(core.assigned[0])
     core.settle()
     while not core.logged("recovered"):
         core.wait()
-        core.enter(*core.seats)
+        core.enter(*core.assigned)
     assert console_of(core).endswith(outcome)
 
 
@@ -137,10 +137,10 @@ def test_a_recovery_does_not_say_that_a_trainer_with_its_own_checkpoints_starts_
     core = CoreHarness(settings=RANK).form()
     core.state.settings = replace(RANK, save="/save", trainer_save_dir="/save")
     core.do(CommandLimits(0, saves_itself=True))
-    core.fault(core.seats[0])
+    core.fault(core.assigned[0])
     core.settle()
     while not core.logged("recovered"):
         core.wait()
-        core.enter(*core.seats)
+        core.enter(*core.assigned)
     assert console_of(core).endswith("; the trainer writes its own checkpoints, and chooses the one to resume from")
     assert "no complete checkpoint" not in core.logged("recovered")[0]

@@ -41,16 +41,16 @@ class HashedRanks:
         wrong = wrong or {}
         values = [(letter, 0 if letter in frozen else step, wrong.get(rank)) for rank, letter in enumerate(model)]
         for rank, value in enumerate(values):
-            self._deliver(rank, ModelHash(self.core.index, step, hash(value), self.core.seats[rank]))
+            self._deliver(rank, ModelHash(self.core.index, step, hash(value), self.core.assigned[rank]))
         questions, self.comparison.questions = self.comparison.questions, []
         for _, question in questions:
-            rank = self.core.seats.index(question.slot)
+            rank = self.core.assigned.index(question.slot)
             layers = tuple(-1 if wrong.get(rank) == layer else layer for layer in range(len(LAYERS)))
             device = f"gpu of {question.slot}"
             self._deliver(rank, HashedParameters(question.round, question.step, device, LAYERS, layers, question.slot))
 
     def _deliver(self, rank: int, message: ModelHash | HashedParameters) -> None:
-        event = self.comparison.receive(self.core.state, AgentName(self.core.seats[rank].split("/")[0]), message)
+        event = self.comparison.receive(self.core.state, AgentName(self.core.assigned[rank].split("/")[0]), message)
         if event is not None:
             self.core.do(event)
 
@@ -104,11 +104,11 @@ def test_device_with_repeated_corruption_is_excluded() -> None:
     job = ranks(4, msgspec.structs.replace(RANK, active_world_size=3))
     job.begin("aaa").report(11, "aaa", {1: 0})
     job.core.settle()
-    assert job.core.seats == ["n0/0", "n1/0", "n2/0"]
+    assert job.core.assigned == ["n0/0", "n1/0", "n2/0"]
     job.begin("aaa").report(21, "aaa", {1: 2})
     job.core.settle()
     assert diagnoses(job) == ["transient", "persistent"]
-    assert job.core.seats == ["n0/0", "n3/0", "n2/0"]
+    assert job.core.assigned == ["n0/0", "n3/0", "n2/0"]
 
 
 @pytest.mark.parametrize(("size", "active", "rounds"), [(4, 4, 1), (4, 3, 2), (6, 3, 2)])
@@ -251,5 +251,5 @@ def test_rank_that_does_not_answer_is_reported_at_the_next_comparison() -> None:
     job = ranks(3).begin("aaa")
     for step in (11, 21):
         for rank in range(3):
-            job._deliver(rank, ModelHash(0, step, rank // 2, job.core.seats[rank]))
+            job._deliver(rank, ModelHash(0, step, rank // 2, job.core.assigned[rank]))
     assert "rank 2 (n2/0) has parameters that differ from ranks 0-1 at step 11, because of n2/0" in job.logged[0]

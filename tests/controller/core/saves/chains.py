@@ -23,7 +23,7 @@ class Element(OperatedHarness):
         return super().hello(agent, arguments=self.arguments, **changes)
 
     def complete(self, exit_step=0):
-        self.returns(*self.seats, exit_step=exit_step)
+        self.returns(*self.assigned, exit_step=exit_step)
         for slot in self.states:
             self.gone(slot, 0)
         return self
@@ -37,8 +37,8 @@ class Element(OperatedHarness):
         lines = [command for command in self.commands if isinstance(command, Log)]
         return [line.text for line in lines if (line.event, line.level) == ("training", "warning")]
 
-    def take_stock(self, agent, included_step=None):
+    def report_inventory(self, agent, included_step=None):
         scan = TrainingScan(77, "/old", "/old", self.stored, element=self.element)
         if self.settings.save is None:
             scan = TrainingScan(77, on_node=tuple(filter(None, [self.stored])), element=self.element)
-        self.do(InventoryReceived(agent, f"tcp://{agent}", tuple(self.stock.get(agent, ())), training=scan))
+        self.do(InventoryReceived(agent, f"tcp://{agent}", tuple(self.inventory.get(agent, ())), training=scan))

@@ -13,9 +13,9 @@ def running(**settings):
 
 
 def code_after(core, step, left=False):
-    for slot in core.seats:
+    for slot in core.assigned:
         core.report(slot, step=step)
-    core.returns(*core.seats, left=left)
+    core.returns(*core.assigned, left=left)
     for slot, state in core.states.items():
         core.report(slot, phase=SlotPhase.OUTSIDE, functions=state.functions + 1)
         core.gone(slot, 0)

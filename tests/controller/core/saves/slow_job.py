@@ -40,13 +40,13 @@ class SlowJob(SavingHarness):
 
     def stops_after(self, step: int, request: StopAsked) -> None:
         self.do(request)
-        for slot in self.seats:
+        for slot in self.assigned:
             self.passed(slot, step - 1)
 
     def offers(self, step: int) -> RescueOrder:
         self.states = {slot: msgspec.structs.replace(state, rescue=None) for slot, state in self.states.items()}
         self.fault("n1/0", error=f"Error{self.index}")
-        for slot in self.seats:
+        for slot in self.assigned:
             self.report(slot, rescue=RescueOffer(self.index, step))
         return self.order("n0").rescue
 

@@ -106,8 +106,8 @@ def test_a_restarted_agent_has_only_the_shards_in_its_inventory() -> None:
     core.written(100, LOCAL)
     core.link_lost("n1")
     core.do(Attached(core.hello("n1", process=ProcessId("boot2", 99, 9))))
-    core.take_stock("n1")
-    core.gate(*core.states)
+    core.report_inventory("n1")
+    core.reach_barrier(*core.states)
     code, reason = core.ending
     assert code == 95
     assert "step 100 lacks the shards of ranks 2-3" in reason
@@ -116,7 +116,7 @@ def test_a_restarted_agent_has_only_the_shards_in_its_inventory() -> None:
 def test_a_job_resumes_from_the_previous_job() -> None:
     core = SavingHarness()
     save = SaveId(70, 1, 2)
-    core.stock = {
+    core.inventory = {
         "n0": [core.found(50), core.save_report(save, SaveEvent.WRITTEN, LOCAL, 0, "host0", world_size=2)],
         "n1": [core.found(50), core.save_report(save, SaveEvent.WRITTEN, LOCAL, 1, "host1", world_size=2)],
     }
@@ -172,16 +172,16 @@ def test_in_a_large_job_a_node_receives_only_the_locations_for_its_own_ranks() -
     )
     core.link_lost("n1")
     core.do(Attached(core.hello("n1", process=ProcessId("boot2", 99, 9))))
-    core.take_stock("n1")
-    core.gate(*core.states)
-    core.enter(*core.seats)
+    core.report_inventory("n1")
+    core.reach_barrier(*core.states)
+    core.enter(*core.assigned)
     resume = core.resume("n1")
     assert resume is not None
     assert resume.partial
-    seated = [rank for rank, seat in enumerate(core.seats) if seat.startswith("n1/")]
-    assert [place.rank for place in resume.places] == [rank for rank in seated if first <= rank < 2 * slots]
+    placed = [rank for rank, slot in enumerate(core.assigned) if slot.startswith("n1/")]
+    assert [place.rank for place in resume.places] == [rank for rank in placed if first <= rank < 2 * slots]
     assert {place.node for place in resume.places} == {"host2"}
-    assert set(resume.prefetch.ranks) <= set(seated)
+    assert set(resume.prefetch.ranks) <= set(placed)
     assert len(msgspec.msgpack.encode(msgspec.structs.replace(resume, prefetch=None))) < 200
 
 
@@ -211,7 +211,7 @@ def test_ten_thousand_shard_locations_fit_into_one_packet(copies: int) -> None:
 
 def test_ckpt_step_beats_newer_checkpoints() -> None:
     core = with_step(50)
-    core.stock["n0"] = [core.found(50), core.found(100)]
+    core.inventory["n0"] = [core.found(50), core.found(100)]
     core.open()
     assert core.resumed == (50, "durable")
     core.restart()
@@ -224,7 +224,7 @@ def test_ckpt_step_beats_newer_checkpoints() -> None:
 def test_the_next_job_continues_the_branch_started_with_ckpt_step() -> None:
     """The abandoned branch ranks last, and is logged."""
     core = SavingHarness()
-    core.stock["n0"] = [
+    core.inventory["n0"] = [
         core.found(20),
         core.found(50),
         core.found(60),
@@ -246,7 +246,7 @@ def test_the_next_job_continues_the_branch_started_with_ckpt_step() -> None:
 
 def test_resuming_from_an_earlier_job_abandons_no_checkpoint() -> None:
     core = SavingHarness()
-    core.stock["n0"] = [core.found(20), core.found(40), core.found(60, attempt_id=2)]
+    core.inventory["n0"] = [core.found(20), core.found(40), core.found(60, attempt_id=2)]
     core.open()
     assert core.resumed == (60, "durable")
     assert core.logged("older_branch") == []
@@ -255,10 +255,10 @@ def test_resuming_from_an_earlier_job_abandons_no_checkpoint() -> None:
 def test_a_job_whose_clock_was_set_back_still_counts_as_newer() -> None:
     """Otherwise the next job would treat its checkpoints as abandoned, and go back to where it started."""
     former = SavingHarness()
-    former.stock["n0"] = [former.found(20, attempt_id=2_000), former.found(40, attempt_id=2_000)]
+    former.inventory["n0"] = [former.found(20, attempt_id=2_000), former.found(40, attempt_id=2_000)]
     former.open()
     core = SavingHarness()
-    core.stock["n0"] = [*former.stock["n0"], core.found(60, attempt_id=former.state.attempt_id)]
+    core.inventory["n0"] = [*former.inventory["n0"], core.found(60, attempt_id=former.state.attempt_id)]
     core.open()
     assert core.resumed == (60, "durable")
     assert core.order("n0").attempt_id == core.state.attempt_id > former.state.attempt_id > 2_000
@@ -266,7 +266,7 @@ def test_a_job_whose_clock_was_set_back_still_counts_as_newer() -> None:
 
 def test_a_missing_ckpt_step_ends_the_job_and_lists_the_available_steps() -> None:
     core = with_step(70)
-    core.stock["n0"] = [core.found(50), core.found(100)]
+    core.inventory["n0"] = [core.found(50), core.found(100)]
     core.arrive()
     assert core.ending == (
         ExitCode.FAILED,
@@ -287,7 +287,7 @@ def test_the_job_ends_if_all_remaining_checkpoints_are_bad(tier: object) -> None
 
 def test_the_job_does_not_start_from_scratch_if_all_checkpoints_are_bad() -> None:
     core = SavingHarness()
-    core.stock["n0"] = [core.found(100, event=SaveEvent.BAD, why="marked by the last job")]
+    core.inventory["n0"] = [core.found(100, event=SaveEvent.BAD, why="marked by the last job")]
     core.arrive()
     code, reason = core.ending
     assert code == ExitCode.CHECKPOINTS_SPENT
@@ -299,9 +299,9 @@ def test_a_damaged_local_checkpoint_counts_as_once_complete_if_all_shards_exist(
     core = SavingHarness()
     save = SaveId(70, 1, 2)
     bad, good = SaveEvent.BAD, SaveEvent.WRITTEN
-    core.stock["n0"] = [core.save_report(save, bad, LOCAL, 0, "host0", world_size=2, why="short")]
+    core.inventory["n0"] = [core.save_report(save, bad, LOCAL, 0, "host0", world_size=2, why="short")]
     if there == "all":
-        core.stock["n1"] = [core.save_report(save, good, LOCAL, 1, "host1", world_size=2)]
+        core.inventory["n1"] = [core.save_report(save, good, LOCAL, 1, "host1", world_size=2)]
     core.arrive()
     assert core.state.code == (ExitCode.CHECKPOINTS_SPENT if there == "all" else 0)
 
@@ -341,7 +341,7 @@ def test_each_function_of_a_resubmitted_job_resumes_from_its_own_checkpoint(
 ) -> None:
     """The exception is a checkpoint that depends on a result that the preceding function has since retrained."""
     core = SavingHarness()
-    core.stock["n0"] = [core.found(1000), core.found(1300, function=1), core.found(50, attempt_id=2, function=1)]
+    core.inventory["n0"] = [core.found(1000), core.found(1300, function=1), core.found(50, attempt_id=2, function=1)]
     core.open()
     assert core.resumed == (1000, "durable")
     for step in saved:
@@ -374,8 +374,8 @@ def test_a_round_planned_right_after_failover_uses_checkpoints_written_during_th
 def test_shards_that_a_scan_finds_in_a_bucket_do_not_count_as_written_by_the_job(is_scanned):
     core = SavingHarness((2, 2), msgspec.structs.replace(BOTH, save="s3://bucket/run")).open()
     save = core.written(100, DURABLE, ranks=(0, 1, 2) if is_scanned else None)
-    core.stock["n0"] = [core.save_report(save, SaveEvent.WRITTEN, DURABLE, 3)]
-    core.take_stock("n0")
+    core.inventory["n0"] = [core.save_report(save, SaveEvent.WRITTEN, DURABLE, 3)]
+    core.report_inventory("n0")
     core.report_saves("n0", core.save_report(save, SaveEvent.COMMITTED, DURABLE))
     core.restart()
     assert (core.resume("n0").save, core.resume("n0").digest == b"") == (save, is_scanned)

@@ -83,7 +83,7 @@ def test_a_checkpoint_complete_before_the_next_plan_is_committed_after_its_round
     save = core.written(100, DURABLE)
     core.settle()
     core.wait()
-    core.enter(*core.seats)
+    core.enter(*core.assigned)
     assert core.index == 1
     assert [order.save for order in core.orders("n0").commit] == [save]
     assert core.resumed is None, "the wait for the commit has timed out"
@@ -163,11 +163,11 @@ def test_the_last_checkpoint_of_a_later_function_is_committed_after_all_ranks_re
     first = core.published(1000) if published == "before" else core.written(1000, DURABLE)
     core.next_function()
     if published == "before":
-        core.returns(*core.seats)
+        core.returns(*core.assigned)
         last = core.written(1000, DURABLE)
     else:
         last = core.written(1000, DURABLE)
-        core.returns(*core.seats)
+        core.returns(*core.assigned)
         core.report_saves("n0", core.save_report(first, SaveEvent.COMMITTED, DURABLE))
     assert core.phase is JobPhase.RELEASED
     assert [(order.save, order.over) for order in core.orders("n0").commit] == [(last, first)]
@@ -179,7 +179,7 @@ def test_a_second_checkpoint_of_a_step_is_queued_and_committed_if_the_first_fail
     first = core.written(100, DURABLE)
     core.restart("n0/1")
     core.wait()  # for the commit, until the limit
-    core.enter(*core.seats)
+    core.enter(*core.assigned)
     second = core.written(100, DURABLE)
     assert [order.save for order in core.orders("n0").commit] == [first]
     core.report_saves("n0", core.save_report(first, SaveEvent.COMMIT_FAILED, DURABLE, why="EIO"))
@@ -188,7 +188,7 @@ def test_a_second_checkpoint_of_a_step_is_queued_and_committed_if_the_first_fail
 
 def test_a_checkpoint_is_dropped_if_one_of_an_earlier_job_has_its_name() -> None:
     core = SavingHarness()
-    core.stock["n0"] = [core.found(100), core.found(50)]
+    core.inventory["n0"] = [core.found(100), core.found(50)]
     core.open()
     ours = core.written(100, DURABLE)
     assert [order.save for order in core.orders("n0").commit] == [ours]
@@ -260,7 +260,7 @@ def test_a_failed_or_skipped_checkpoint_is_deleted_once_all_ranks_have_reported(
 def test_unfinished_checkpoints_of_an_earlier_job_are_deleted() -> None:
     core = SavingHarness(wall=7)
     left, ours = SaveId(100, 6, 2), SaveId(100, 7, 0)
-    core.stock["n0"] = [
+    core.inventory["n0"] = [
         core.save_report(save, SaveEvent.COMMIT_FAILED, DURABLE, why="unfinished") for save in (left, ours)
     ]
     core.open()
@@ -270,7 +270,7 @@ def test_unfinished_checkpoints_of_an_earlier_job_are_deleted() -> None:
 def test_a_late_shard_beside_its_committed_checkpoint_deletes_nothing() -> None:
     core = SavingHarness(wall=7)
     save = SaveId(100, 6, 2)
-    core.stock["n0"] = [
+    core.inventory["n0"] = [
         core.save_report(save, event, DURABLE) for event in (SaveEvent.COMMITTED, SaveEvent.COMMIT_FAILED)
     ]
     core.open()
@@ -283,10 +283,10 @@ def whole(core: SavingHarness, step: int, attempt_id: int = 6) -> list[SaveRepor
     return [core.save_report(save, SaveEvent.WRITTEN, DURABLE, rank, world_size=2) for rank in range(2)]
 
 
-def forming(stock: dict[str, list[SaveReport]]) -> SavingHarness:
+def forming(inventory: dict[str, list[SaveReport]]) -> SavingHarness:
     """Return a job whose ranks all wait for the first round, and whose agents have sent their inventories."""
     core = SavingHarness(wall=7)
-    core.stock = stock
+    core.inventory = inventory
     core.arrive()
     return core
 
@@ -325,8 +325,8 @@ def test_a_brief_disconnect_does_not_end_the_wait_for_a_commit() -> None:
 def test_the_first_round_waits_for_all_parts_of_an_inventory() -> None:
     core = SavingHarness(wall=7)
     core.attach()
-    core.gate(*core.states)
-    core.take_stock("n1")
+    core.reach_barrier(*core.states)
+    core.report_inventory("n1")
     first, second = whole(core, 200)
     core.do(InventoryReceived(AgentName("n0"), "tcp://n0", (first,), last=False))
     assert core.phase is JobPhase.FORMING
@@ -339,7 +339,7 @@ def test_the_first_round_waits_for_all_parts_of_an_inventory() -> None:
 def test_an_uncommitted_checkpoint_of_an_earlier_job_is_committed_and_resumed_from() -> None:
     core = SavingHarness(settings=msgspec.structs.replace(BOTH, most_recent_k=1, ckpt_step=100))
     core.state.attempt_id = 7
-    core.stock["n0"] = [*whole(core, 200), core.found(100)]
+    core.inventory["n0"] = [*whole(core, 200), core.found(100)]
     core.arrive()
     assert core.phase is JobPhase.FORMING, "the round waits for the commit"
     (order,) = core.orders("n0").commit
@@ -351,7 +351,7 @@ def test_an_uncommitted_checkpoint_of_an_earlier_job_is_committed_and_resumed_fr
 
 def test_the_wait_for_the_commit_of_an_earlier_job_times_out() -> None:
     core = SavingHarness(wall=7)
-    core.stock["n0"] = [*whole(core, 200), core.found(100)]
+    core.inventory["n0"] = [*whole(core, 200), core.found(100)]
     core.arrive()
     assert core.phase is JobPhase.FORMING
     core.wait()
@@ -366,7 +366,7 @@ def test_the_job_does_not_start_from_scratch_before_the_durable_tier_is_scanned(
     core.attach()
     for agent in core.nodes:
         core.do(InventoryReceived(AgentName(agent), f"tcp://{agent}", (), durable=False))
-    core.gate(*core.states)
+    core.reach_barrier(*core.states)
     assert core.phase is JobPhase.FORMING
     core.wait()
     assert core.state.code == ExitCode.NOT_FORMED
@@ -400,7 +400,7 @@ def test_checkpoints_written_during_a_controller_outage_are_awaited_after_a_faul
     core.do(Opened("job", 1, 2, 2, BOTH))
     save = core.written(200, DURABLE)
     core.fault("n1/0")
-    core.gate(*core.states)
+    core.reach_barrier(*core.states)
     core.attach()
     if is_published:
         core.report_saves("n0", core.save_report(save, SaveEvent.COMMITTED, DURABLE))
@@ -427,10 +427,10 @@ def test_a_journal_with_checkpoints_replays_exactly() -> None:
 def test_the_first_round_waits_for_all_inventories() -> None:
     core = SavingHarness()
     core.attach()
-    core.gate(*core.states)
-    core.take_stock("n0")
+    core.reach_barrier(*core.states)
+    core.report_inventory("n0")
     assert core.phase is JobPhase.FORMING
-    core.take_stock("n1")
+    core.report_inventory("n1")
     assert core.phase is JobPhase.RUNNING
     assert core.logged("no_resume")[0].startswith("perdure has no complete checkpoint, so the training starts")
 
@@ -438,8 +438,8 @@ def test_the_first_round_waits_for_all_inventories() -> None:
 def test_the_wait_for_inventories_times_out() -> None:
     core = SavingHarness()
     core.attach()
-    core.gate(*core.states)
-    core.take_stock("n0")
+    core.reach_barrier(*core.states)
+    core.report_inventory("n0")
     began = core.now
     core.wait()
     assert core.phase is JobPhase.RUNNING
@@ -450,8 +450,8 @@ def test_the_wait_for_inventories_times_out() -> None:
 def test_an_agent_lost_during_the_inventory_wait_causes_no_timer_loop() -> None:
     core = SavingHarness()
     core.attach()
-    core.gate(*core.states)
-    core.take_stock("n0")
+    core.reach_barrier(*core.states)
+    core.report_inventory("n0")
     core.link_lost("n1")
     began = core.now
     while core.phase is JobPhase.FORMING:
@@ -550,7 +550,7 @@ def test_a_commit_replaces_an_existing_checkpoint_of_its_step(of: str) -> None:
     core = SavingHarness()
     if of == "an earlier job":
         old = SaveId(200, 1, 3)
-        core.stock["n0"] = [core.found(200)]
+        core.inventory["n0"] = [core.found(200)]
         core.open()
     else:
         core.open().published(100)
@@ -578,8 +578,8 @@ def test_a_commit_during_a_controller_outage_is_logged_whichever_report_comes_fi
     save = core.written(100, DURABLE)
     core.do(Opened("job", 1, 2, 2, BOTH))
     core.attach("n1")
-    core.stock["n1"] = [core.save_report(save, SaveEvent.COMMITTED, DURABLE)]
-    core.take_stock("n1")
+    core.inventory["n1"] = [core.save_report(save, SaveEvent.COMMITTED, DURABLE)]
+    core.report_inventory("n1")
     core.attach("n0")
     core.report_saves("n0", core.save_report(save, SaveEvent.COMMITTED, DURABLE))
     assert len(core.logged("checkpoint")) == 1
@@ -604,6 +604,6 @@ def test_a_scan_does_not_commit_late_shards_whose_deletion_is_ordered():
     save = core.written(40, LOCAL, [0])  # with all shards, the job would copy it to `save`
     core.restart()
     core.written(40, DURABLE, round=0)
-    core.stock["n0"] = [core.save_report(save, SaveEvent.WRITTEN, DURABLE, rank) for rank in (0, 1)]
-    core.take_stock("n0")
+    core.inventory["n0"] = [core.save_report(save, SaveEvent.WRITTEN, DURABLE, rank) for rank in (0, 1)]
+    core.report_inventory("n0")
     assert (core.pruned("n0", DURABLE), core.orders("n0").commit) == ([40], ())

@@ -96,14 +96,14 @@ def test_a_pending_deletion_stays_if_save_has_a_good_successor() -> None:
 
 def test_the_resumed_checkpoint_is_kept_until_the_round_has_saved() -> None:
     core = keeping(1)
-    core.stock["n0"] = [core.found(100)]
+    core.inventory["n0"] = [core.found(100)]
     core.open()
     assert core.resumed == (100, "durable")
     core.fault("n1/0")
     late = core.written(200, DURABLE)
     core.settle()
     core.wait()  # for the commit, until the limit
-    core.enter(*core.seats)
+    core.enter(*core.assigned)
     assert core.resumed == (100, "durable")
     core.report_saves("n0", core.save_report(late, SaveEvent.COMMITTED, DURABLE))
     assert core.pruned("n0", DURABLE) == [], "ranks are reading step 100"
@@ -116,7 +116,7 @@ def test_retention_orders_by_age_not_by_step() -> None:
     core = keeping(1)
     core.settings = msgspec.structs.replace(core.settings, ckpt_step=50)
     core.state.settings = core.settings
-    core.stock["n0"] = [core.found(50), core.found(500)]
+    core.inventory["n0"] = [core.found(50), core.found(500)]
     core.open()
     core.published(60)
     assert core.pruned("n0", DURABLE) == [50, 500]
@@ -124,7 +124,7 @@ def test_retention_orders_by_age_not_by_step() -> None:
 
 def test_the_highest_usable_step_outlasts_the_younger_checkpoint_of_a_fallback() -> None:
     core = keeping(1)
-    core.stock["n0"] = [core.found(0, save=SaveId(130, 1, 0)), core.found(0, save=SaveId(120, 1, 4))]
+    core.inventory["n0"] = [core.found(0, save=SaveId(130, 1, 0)), core.found(0, save=SaveId(120, 1, 4))]
     core.open()
     core.written(140, LOCAL)
     retention.drop_superseded(core.state, DURABLE)
@@ -176,8 +176,8 @@ def test_a_dropped_checkpoint_on_a_returning_node_is_deleted() -> None:
         for step in (10, 20)
         for rank in (2, 3)
     ]
-    core.stock["n1"] = shards
-    core.take_stock("n1")
+    core.inventory["n1"] = shards
+    core.report_inventory("n1")
     assert core.pruned("n1", LOCAL) == [10]
 
 
@@ -186,8 +186,8 @@ def test_a_stale_inventory_does_not_revive_a_deleted_checkpoint() -> None:
     core.published(100)
     core.published(200)
     core.report_saves("n0", core.save_report(core.save(100), SaveEvent.PRUNED, DURABLE))
-    core.stock["n1"] = [SavingHarness.found(core, 100, save=SaveId(100, 0, 0))]
-    core.take_stock("n1")
+    core.inventory["n1"] = [SavingHarness.found(core, 100, save=SaveId(100, 0, 0))]
+    core.report_inventory("n1")
     core.bad(core.save(200), DURABLE)
     core.restart()
     assert core.logged("ending"), "step 100 is gone, and step 200 is bad"

@@ -124,7 +124,7 @@ def test_a_failover_restarts_the_backoff() -> None:
     for place in (*TWO_ERRORS, *TWO_ERRORS):
         fail(core, place)
     core.fault("n0/0", place="other")
-    core.gate("n0/0", "n0/1")
+    core.reach_barrier("n0/0", "n0/1")
     assert core.phase is JobPhase.PLANNING
     core.do(Opened("job", 1, 2, 0, core.settings))
     core.attach()
@@ -204,9 +204,9 @@ def test_a_second_function_counts_its_own_steps() -> None:
     core.returns("n0/0", "n0/1")
     for slot in ("n0/0", "n0/1"):
         core.report(slot, phase=SlotPhase.OUTSIDE)
-    core.gate("n0/0", "n0/1")
+    core.reach_barrier("n0/0", "n0/1")
     assert core.states["n0/0"].step == 1000, "the last report is of the first function"
-    for slot in core.seats:
+    for slot in core.assigned:
         core.report(slot, phase=SlotPhase.RUNNING, round=core.index, port=0, step=-1)
     for number in range(30):
         core.report("n0/0", step=number)
@@ -218,8 +218,8 @@ def test_an_error_after_the_first_function_has_trained_is_retried() -> None:
     core = CoreHarness((2,)).form()
     core.report("n0/0", step=3)
     core.returns("n0/0", "n0/1")
-    core.gate("n0/0", "n0/1")
-    for slot in core.seats:
+    core.reach_barrier("n0/0", "n0/1")
+    for slot in core.assigned:
         core.report(slot, phase=SlotPhase.RUNNING, round=core.index, port=0, step=-1)
     assert fail(core, "x", error="ImportError")
 
@@ -262,7 +262,7 @@ def test_repeated_losses_of_the_same_node_are_counted() -> None:
         if core.phase is not JobPhase.RUNNING:
             break
         core.attach("n1")
-        core.gate("n1/0")
+        core.reach_barrier("n1/0")
         core.fault("n0/0", place=str(losses))  # the returned node takes part in the next round
         core.settle()
     assert core.ending[0] == 93
@@ -306,7 +306,7 @@ def test_a_stop_does_not_wait_for_a_backoff() -> None:
     for place in (*TWO_ERRORS, *TWO_ERRORS):
         fail(core, place)
     core.fault("n0/0", place="other")
-    core.gate("n0/0", "n0/1")
+    core.reach_barrier("n0/0", "n0/1")
     assert core.phase is JobPhase.PLANNING
     core.stop()
     assert core.phase is JobPhase.STOPPING

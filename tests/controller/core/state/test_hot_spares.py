@@ -43,7 +43,7 @@ def restart(core):
             break
         core.wait()
     if core.state.round.to_enter and core.phase is JobPhase.RUNNING:
-        core.enter(*core.seats)
+        core.enter(*core.assigned)
 
 
 def break_gpu(**knobs):
@@ -90,9 +90,9 @@ def test_the_count_tells_whether_the_job_survives_another_loss(empty_slot, granu
 @each_empty_slot
 def test_a_rejected_result_is_retried_in_place_beside_the_rest_of_an_excluded_node(empty_slot):
     core = empty_slot()
-    seats = core.seats
+    assigned = core.assigned
     reject(core, "n1/0")
-    assert (core.phase, core.index, core.seats) == (JobPhase.RUNNING, 2, seats)
+    assert (core.phase, core.index, core.assigned) == (JobPhase.RUNNING, 2, assigned)
 
 
 def test_the_rest_of_an_excluded_node_allows_no_drain():

@@ -68,7 +68,7 @@ def test_a_hang_that_ends_the_job_stays_the_cause_when_the_ranks_exit():
     core = CoreHarness((2,), Settings(max_iterations=1)).form()
     core.fault("n0/0", FaultKind.SOFT_HANG)
     core.locate()
-    core.gate("n0/0", "n0/1")
+    core.reach_barrier("n0/0", "n0/1")
     assert core.phase is JobPhase.STOPPING
     core.report("n0/1", phase=SlotPhase.DYING, fault=Fault(Slot("n0/1"), 1, core.index, FaultKind.SIGNAL, DYING))
     assert core.state.round.faults.attribute().cause.rank == 0

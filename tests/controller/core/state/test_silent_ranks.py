@@ -35,9 +35,9 @@ def replace_as_holder(core, slot):
 
 def hang(core, positions, timed_out=(0,)):
     """Let a round hang, replace its silent ranks, and begin the next round."""
-    seats = core.seats
+    assigned = core.assigned
     for rank in timed_out:
-        state = core.states[seats[rank]]
+        state = core.states[assigned[rank]]
         core.report(
             state.slot, fault=Fault(state.slot, state.generation, core.index, FaultKind.SOFT_HANG, "no progress")
         )
@@ -46,7 +46,7 @@ def hang(core, positions, timed_out=(0,)):
         core.wait()
     for rank, position in enumerate(positions):
         if position is not None and position.may_wait_for_gpu:
-            replace_as_holder(core, seats[rank])
+            replace_as_holder(core, assigned[rank])
     core.settle()
 
 

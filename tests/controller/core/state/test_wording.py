@@ -46,9 +46,9 @@ def agent(name: str, slots: int) -> list[SlotRecord]:
     ]
 
 
-def seated(*records: SlotRecord, generations: int = 1) -> RoundState:
-    seats = dict(enumerate(records))
-    return RoundState(0, seats, dict.fromkeys(seats, generations), Times(0.0))
+def round_of(*records: SlotRecord, generations: int = 1) -> RoundState:
+    assignments = dict(enumerate(records))
+    return RoundState(0, assignments, dict.fromkeys(assignments, generations), Times(0.0))
 
 
 @pytest.mark.parametrize(
@@ -66,29 +66,29 @@ def test_ranks_are_ranges_and_what_is_left_out_is_counted_in_ranks(numbers: Any,
 
 def test_a_spare_takes_a_dead_rank() -> None:
     n0, n1 = agent("n0", 2), agent("n1", 1)
-    assert wording.moves(seated(*n0), seated(n0[0], n1[0])) == "n1/0 takes rank 1"
+    assert wording.moves(round_of(*n0), round_of(n0[0], n1[0])) == "n1/0 takes rank 1"
 
 
 def test_a_node_that_replaces_a_node_is_one_phrase() -> None:
     n0, n1, n2 = agent("n0", 8), agent("n1", 8), agent("n2", 8)
-    assert wording.moves(seated(*n0, *n1), seated(*n0, *n2)) == "n2/0-7 take ranks 8-15"
+    assert wording.moves(round_of(*n0, *n1), round_of(*n0, *n2)) == "n2/0-7 take ranks 8-15"
 
 
 def test_a_new_process_in_the_same_slot_is_respawned() -> None:
     n0 = agent("n0", 2)
-    assert wording.moves(seated(*n0), seated(*n0, generations=2)) == "n0/0-1 (respawned) take ranks 0-1"
+    assert wording.moves(round_of(*n0), round_of(*n0, generations=2)) == "n0/0-1 (respawned) take ranks 0-1"
 
 
 def test_a_survivor_that_moves_is_shown_with_its_former_rank() -> None:
     n0, n1 = agent("n0", 2), agent("n1", 2)
-    assert wording.moves(seated(*n0, *n1), seated(*n1)) == "n1/0-1 (were ranks 2-3) take ranks 0-1"
-    assert wording.moves(seated(*n0, n1[0]), seated(n1[0], n0[1])) == "n1/0 (was rank 2) takes rank 0"
+    assert wording.moves(round_of(*n0, *n1), round_of(*n1)) == "n1/0-1 (were ranks 2-3) take ranks 0-1"
+    assert wording.moves(round_of(*n0, n1[0]), round_of(n1[0], n0[1])) == "n1/0 (was rank 2) takes rank 0"
 
 
 def test_unchanged_ranks_are_not_mentioned() -> None:
     n0 = agent("n0", 4)
-    assert wording.moves(seated(*n0), seated(*n0)) == ""
-    assert wording.moves(seated(*n0), seated(*n0[:3])) == ""
+    assert wording.moves(round_of(*n0), round_of(*n0)) == ""
+    assert wording.moves(round_of(*n0), round_of(*n0[:3])) == ""
 
 
 def test_killed_ranks_are_grouped_by_the_timeout_that_expired() -> None:

@@ -32,9 +32,9 @@ def machine(settings: Settings = SETTINGS, order: int | None = None) -> AgentMac
     return agent
 
 
-def run_order(index: int, *seats: SlotAssignment, completed: int = 0) -> Directive:
-    seats = seats or (SlotAssignment(S0, 1, 0), SlotAssignment(S1, 1, 1))
-    return Directive(index, Phase.RUN, seats, world_size=2, local_world_size=2, completed=completed)
+def run_order(index: int, *assigned: SlotAssignment, completed: int = 0) -> Directive:
+    assigned = assigned or (SlotAssignment(S0, 1, 0), SlotAssignment(S1, 1, 1))
+    return Directive(index, Phase.RUN, assigned, world_size=2, local_world_size=2, completed=completed)
 
 
 def running(settings: Settings = SETTINGS, order: int | None = None) -> AgentMachine:

@@ -15,8 +15,8 @@ def sampled(*pages, connected=True, **directive):
     slots = [LocalSlot.new(Slot(f"n0/{index}"), index, 1, 0.0) for index in range(len(pages))]
     for local in slots:
         local.change(phase=SlotPhase.RUNNING, round=0)
-    seats = tuple(SlotAssignment(local.slot, 1, rank) for rank, local in enumerate(slots))
-    order = Directive(0, Phase.RUN, seats, **{"world_size": len(slots), **directive})
+    assigned = tuple(SlotAssignment(local.slot, 1, rank) for rank, local in enumerate(slots))
+    order = Directive(0, Phase.RUN, assigned, **{"world_size": len(slots), **directive})
     by_slot = {local.slot: page for local, page in zip(slots, pages, strict=True)}
     return slots, sample(slots, by_slot, order, LIMITS, NOW, connected=connected)
 

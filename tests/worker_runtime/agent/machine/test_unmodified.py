@@ -54,9 +54,9 @@ def follow(agent: AgentMachine, actions: Iterable[Action]) -> list[Action]:
 
 
 def order(index: int, phase: Phase = Phase.RUN, **more: object) -> Directive:
-    seats = (SlotAssignment(S0, index + 1, 0), SlotAssignment(S1, index + 1, 1)) if phase is Phase.RUN else ()
+    assigned = (SlotAssignment(S0, index + 1, 0), SlotAssignment(S1, index + 1, 1)) if phase is Phase.RUN else ()
     about = {"local_world_size": 2, "group_world_size": 1, "master_addr": "10.0.0.1", "master_port": 9001, **more}
-    return Directive(index, phase, seats, 2, **about)  # pyright: ignore[reportArgumentType]
+    return Directive(index, phase, assigned, 2, **about)  # pyright: ignore[reportArgumentType]
 
 
 def running() -> AgentMachine:

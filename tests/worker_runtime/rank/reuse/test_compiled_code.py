@@ -31,9 +31,9 @@ def _run_rounds(source, rounds, env=None):
     ranks = [Rank(HEAD + source, slot=f"n0/{number}", torch=True, env=env) for number in range(2)]
     with trainers(*ranks):
         readies = [rank.expect(Ready) for rank in ranks]
-        for index, seats in enumerate(rounds):
-            for rank, seat in zip(ranks, seats, strict=True):
-                rank.enter(index, seat, 2, readies[seats.index(0)].port)
+        for index, assigned in enumerate(rounds):
+            for rank, assignment in zip(ranks, assigned, strict=True):
+                rank.enter(index, assignment, 2, readies[assigned.index(0)].port)
             for rank in ranks:
                 assert rank.expect(Entered) == Entered(index)
                 fault = rank.expect(Raised, COMPILE_S).fault
@@ -81,7 +81,7 @@ def test_code_is_kept_only_with_the_same_rank_and_groups_without_a_mesh_and_with
         "the same once more": (SWAPPED, 0),
         "an untested torch": (SWAPPED, 1),
     }
-    reports = _run_rounds(CHANGES, [seats for seats, _ in rounds.values()])
+    reports = _run_rounds(CHANGES, [assigned for assigned, _ in rounds.values()])
     graphs = {name: report["graphs"] for name, report in zip(rounds, reports, strict=True)}
     assert graphs == {name: expected for name, (_, expected) in rounds.items()}
 

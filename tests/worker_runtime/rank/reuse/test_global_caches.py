@@ -98,18 +98,18 @@ def test_a_compiled_function_knows_its_rank_and_a_kept_mesh_is_refused() -> None
     ranks = [Rank(COMPILED_AND_KEPT, slot=f"n0/{number}", torch=True) for number in range(2)]
     with trainers(*ranks):
         readies = [rank.expect(Ready, IMPORT_S) for rank in ranks]
-        for index, seats in enumerate(((0, 1), (1, 0), (0, 1))):
-            for rank, seat in zip(ranks, seats, strict=True):
-                rank.enter(index, seat, 2, readies[seats.index(0)].port)
+        for index, assigned in enumerate(((0, 1), (1, 0), (0, 1))):
+            for rank, assignment in zip(ranks, assigned, strict=True):
+                rank.enter(index, assignment, 2, readies[assigned.index(0)].port)
             for rank in ranks:
                 assert rank.expect(Entered) == Entered(index)
             if index < 2:
                 for rank in ranks:
                     rank.wait_page(1)
                 readies = [rank.interrupt(index) for rank in ranks]
-        for rank, seat in zip(ranks, (1, 0), strict=True):
+        for rank, assignment in zip(ranks, (1, 0), strict=True):
             message = rank.expect(Raised).fault.message
-            assert f"a DeviceMesh of round 1 (rank {seat} of 2) is used in round 2" in message, message
+            assert f"a DeviceMesh of round 1 (rank {assignment} of 2) is used in round 2" in message, message
 
 
 NEVER_COMPILES = """
@@ -341,8 +341,8 @@ train()
 def test_a_round_inherits_no_frozen_objects_and_no_workers_rank() -> None:
     found = []
     with trainer(LEAVES_STATE, torch=True) as rank:
-        for index, seat in enumerate((1, 1, 2)):
-            rank.enter(index, seat, 3, rank.expect(Ready).port)
+        for index, assignment in enumerate((1, 1, 2)):
+            rank.enter(index, assignment, 3, rank.expect(Ready).port)
             assert rank.expect(Entered) == Entered(index)
             found.append(json.loads(rank.expect(Raised).fault.message.removeprefix("ValueError: ")))
         rank.expect(Ready)

@@ -44,7 +44,7 @@ def test_a_rank_that_has_finished_waits_for_the_debugger():
 def test_the_start_waits_for_a_debugger_and_ends_when_it_is_quit():
     core = CoreHarness((2,))
     core.attach()
-    core.gate("n0/1")
+    core.reach_barrier("n0/1")
     core.report("n0/0", debugger=DebuggerState.AT_PROMPT)
     while core.now < 5000:
         core.wait()
@@ -68,5 +68,5 @@ def test_quitting_ends_the_job_unless_the_script_trains_on(failed_after, phase):
     core.report("n0/0", debugger=DebuggerState.QUIT, step=3)
     core.report("n0/0", step=failed_after)
     core.fault("n0/0", step=failed_after)
-    core.gate("n0/0", "n0/1")
+    core.reach_barrier("n0/0", "n0/1")
     assert core.phase is phase

@@ -77,7 +77,7 @@ def before_the_start(core):
 
 def before_the_entry(core):
     core.attach()
-    core.gate(*core.states)
+    core.reach_barrier(*core.states)
 
 
 def after_the_first_return(core):
@@ -91,7 +91,7 @@ def after_a_fault(core):
 def during_an_exit(core):
     core.form().fault("n0/0")
     core.report("n0/0", phase=SlotPhase.DYING)
-    core.gate("n1/0")
+    core.reach_barrier("n1/0")
 
 
 @pytest.mark.parametrize(
@@ -146,12 +146,12 @@ def test_a_stall_does_not_excuse_a_failing_gpu():
     core = ProbingCore((1, 1, 1), replace(FIXED_SIZE, active_world_size=2)).form()
     core.stall()
     for _ in range(4):
-        if "n1/0" not in core.seats:
+        if "n1/0" not in core.assigned:
             break
         core.pass_time(30)
         core.fault("n1/0", error="RuntimeError", message="RuntimeError: CUDA error: unspecified launch failure")
         core.settle()
-    assert list(core.seats) == ["n0/0", "n2/0"]
+    assert list(core.assigned) == ["n0/0", "n2/0"]
 
 
 def test_a_stop_keeps_its_deadline():

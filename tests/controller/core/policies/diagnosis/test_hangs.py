@@ -116,7 +116,7 @@ def all_wait(layout):
 @pytest.mark.parametrize("layout", [(4,), (2, 2)])
 def test_of_ranks_that_all_wait_the_one_that_the_abort_does_not_free_is_the_cause(layout) -> None:
     core = all_wait(layout)
-    slot = core.seats[3]
+    slot = core.assigned[3]
     core.fault(slot, FaultKind.BARRIER_LATE, error=RECOVERY_FAILED, in_collective=True)
     core.gone(slot, killed_by="the abort did not finish", timeout=ExpiredTimeout("recovery_timeout"))
     core.respawn(slot)

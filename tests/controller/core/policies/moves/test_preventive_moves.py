@@ -48,7 +48,7 @@ def drain(core, *hosts):
 
 
 def all_report(core, **changes):
-    for slot in core.seats:
+    for slot in core.assigned:
         core.report(slot, **changes)
 
 
@@ -56,13 +56,13 @@ def stop_and_restart(core, step=8):
     all_report(core, passed=step - 1, awaits_stop=-1)
     all_report(core, awaits_stop=step)
     core.published(step)
-    core.returns(*core.seats, left=True)
+    core.returns(*core.assigned, left=True)
     come_back(core)
     measure(core)
 
 
 def nodes(core):
-    return [slot.partition("/")[0] for slot in core.seats[::2]]
+    return [slot.partition("/")[0] for slot in core.assigned[::2]]
 
 
 def is_moving(core):
@@ -88,7 +88,7 @@ def test_only_one_rank_moves_with_the_granularity_of_ranks():
     core = training(granularity="rank")
     find(core, "n1", RESET)
     stop_and_restart(core)
-    assert core.seats == ["n0/0", "n0/1", "n2/0", "n1/1"]
+    assert core.assigned == ["n0/0", "n0/1", "n2/0", "n1/1"]
 
 
 @pytest.mark.parametrize(

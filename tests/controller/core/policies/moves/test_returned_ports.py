@@ -16,16 +16,16 @@ PORT = ("mlx5_3:1",)
 
 
 def stop_and_replace_processes(core, step=8):
-    generations = {slot: core.states[slot].generation for slot in core.seats}
+    generations = {slot: core.states[slot].generation for slot in core.assigned}
     all_report(core, passed=step - 1, awaits_stop=-1)
     all_report(core, awaits_stop=step)
     core.published(step)
-    core.returns(*core.seats, left=True)
+    core.returns(*core.assigned, left=True)
     for slot, generation in generations.items():
         assert core.order(slot[:2]).generations[slot] == generation + 1
         core.gone(slot, killed_by="replaced by a new process")
         core.respawn(slot)
-    core.enter(*core.seats)
+    core.enter(*core.assigned)
     measure(core)
 
 

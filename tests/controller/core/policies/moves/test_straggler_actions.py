@@ -31,13 +31,13 @@ def find(core: SavingHarness, rank: int = 1, *, slower: float = 2.0, lost_s: flo
 
 def leave(core: SavingHarness) -> None:
     """Let all ranks save their last step, return, and reach the restart barrier."""
-    for slot in core.seats:
+    for slot in core.assigned:
         core.passed(slot, 7)
     core.published(8)
-    before = core.seats
+    before = core.assigned
     core.returns(*before, left=True)
-    core.gate(*before)
-    core.enter(*core.seats)
+    core.reach_barrier(*before)
+    core.enter(*core.assigned)
 
 
 def test_a_spare_replaces_a_straggler_that_cost_more_than_a_restart() -> None:
@@ -48,7 +48,7 @@ def test_a_spare_replaces_a_straggler_that_cost_more_than_a_restart() -> None:
     assert core.order("n0").hold
     find(core, lost_s=COST_S + 9)
     leave(core)
-    assert (core.index, core.seats, core.resumed) == (1, ["n0/0", "n2/0"], (8, "durable"))
+    assert (core.index, core.assigned, core.resumed) == (1, ["n0/0", "n2/0"], (8, "durable"))
     assert core.state.budget.rank_faults == 0
     assert core.logged("planned") == [Mentions("rank 1 (n1/0)", "21 s", "on_straggler=swap")]
     assert core.logged("running")[-1] == Mentions("n2/0 takes rank 1")
@@ -60,7 +60,7 @@ def test_a_slow_rank_is_better_than_the_end_of_the_job() -> None:
     leave(core)
     core.gone("n2/0")
     core.settle()
-    assert core.seats == ["n0/0", "n1/0"]
+    assert core.assigned == ["n0/0", "n1/0"]
 
 
 def test_a_rank_that_is_slow_in_every_slot_is_not_moved_again() -> None:
@@ -91,7 +91,7 @@ def test_a_rank_with_more_work_is_not_swapped_again_from_its_first_slot() -> Non
     find(core, lost_s=1.0)
     core.gone("n2/0")
     core.settle()
-    assert core.seats == ["n0/0", "n1/0"]
+    assert core.assigned == ["n0/0", "n1/0"]
     find(core)
     assert core.logged("straggler")[-1] == Mentions("not replaced", "workload")
 
@@ -130,7 +130,7 @@ def test_a_straggler_is_excluded_when_the_round_ends_anyway() -> None:
     find(core, lost_s=COST_S / 2)
     core.fault("n0/0")
     core.settle()
-    assert core.seats == ["n0/0", "n2/0"]
+    assert core.assigned == ["n0/0", "n2/0"]
 
 
 def test_no_more_stragglers_are_excluded_than_there_are_spares() -> None:
@@ -139,18 +139,18 @@ def test_no_more_stragglers_are_excluded_than_there_are_spares() -> None:
     core.do(StragglersSearched(core.index, found, start_s=COST_S))
     core.fault("n0/0")
     core.settle()
-    assert len(core.seats) == 2
+    assert len(core.assigned) == 2
 
 
 def test_on_straggler_stop_ends_the_job() -> None:
     core = running(on_straggler="stop")
     find(core)
     assert core.phase is JobPhase.RUNNING
-    for slot in core.seats:
+    for slot in core.assigned:
         core.passed(slot, 7)
     core.published(8)
-    core.returns(*core.seats)
-    core.gate(*core.states)
+    core.returns(*core.assigned)
+    core.reach_barrier(*core.states)
     for slot in core.states:
         core.gone(slot, 0)
     assert core.ending[0] == ExitCode.STRAGGLER

@@ -70,4 +70,4 @@ def test_a_job_without_checkpoints_waits_for_its_next_restart():
         reject(core, step, n1=(LOSS,))
     assert not core.state.stop.planned
     core.restart("n0/0")
-    assert core.seats == ["n0/0", "n2/0"]
+    assert core.assigned == ["n0/0", "n2/0"]

@@ -105,6 +105,6 @@ def test_the_job_trains_on_without_proof_or_permission(fails, directories, setti
 def test_the_end_of_the_training_waits_for_the_test():
     core = training()
     megatron_lacks_a_shard(core)
-    core.returns(*core.seats)
+    core.returns(*core.assigned)
     answer(core, "abc")
     assert core.ending[0] == ExitCode.USAGE

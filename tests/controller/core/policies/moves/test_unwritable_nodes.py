@@ -33,12 +33,12 @@ def training(protection=STANDBYS, *, spares=1, local="/local", **settings):
 
 
 def nodes(core):
-    return [slot.partition("/")[0] for slot in core.seats[::2]]
+    return [slot.partition("/")[0] for slot in core.assigned[::2]]
 
 
 def perdure_fails(core, step, place, error=errno.EROFS):
     """Fail the durable shards of the first or the second node."""
-    for rank, slot in enumerate(core.seats):
+    for rank, slot in enumerate(core.assigned):
         report = core.save_report(core.save(step), SaveEvent.WRITTEN, DURABLE, rank)
         if rank // 2 == place:
             report = replace(report, event=SaveEvent.FAILED, why="refused", failure=ShardFailure.of_errno(error))
@@ -157,7 +157,7 @@ def test_the_write_that_the_suspect_keeps_retrying_is_not_carried():
     core = training()
     perdure_fails(core, 20, 0)
     perdure_fails(core, 30, 0)
-    for rank, slot in enumerate(core.seats):
+    for rank, slot in enumerate(core.assigned):
         report = core.save_report(core.save(40), SaveEvent.PROGRESS, DURABLE, rank, staged=StagedShard("writer"))
         core.report_saves(slot.partition("/")[0], report)
     answer(core, "n0")
@@ -270,7 +270,7 @@ def test_a_job_that_allows_no_restart_trains_on():
 def test_a_spare_stores_the_result_after_a_failed_last_save(fails, is_broken):
     core = training(Protection(), local=None)
     fails(core, 20, 1)
-    core.returns(*core.seats)
+    core.returns(*core.assigned)
     assert core.phase is JobPhase.COMPLETING
     if is_broken:
         answer(core, "n1")
@@ -284,7 +284,7 @@ def test_a_spare_stores_the_result_after_a_failed_last_save(fails, is_broken):
 def test_without_a_spare_a_failed_last_save_delays_nothing():
     core = training(spares=0)
     perdure_fails(core, 20, 1)
-    core.returns(*core.seats)
+    core.returns(*core.assigned)
     assert core.phase is JobPhase.RELEASED
 
 

@@ -25,24 +25,24 @@ def start(nodes=4, ranks=3, slots=1, ports=None, **settings):
         if rates is not None:
             active = tuple(ActivePort(f"mlx5_{number}:1", rate) for number, rate in enumerate(rates))
         core.do(NodeHealth(agent, NO_ROUND, ports=active))
-    core.gate(*core.states)
-    core.enter(*core.seats)
+    core.reach_barrier(*core.states)
+    core.enter(*core.assigned)
     train(core)
     return core
 
 
 def train(core):
-    core.report(core.seats[0], step=max(core.state.budget.reached, 0) + 10)
+    core.report(core.assigned[0], step=max(core.state.budget.reached, 0) + 10)
 
 
 def fail(core, **findings):
     """Fail the round with a lost connection, and start the next. Return `failed_nodes` in between."""
-    core.fault(core.seats[0], error="DistBackendError", peer_error=True)
+    core.fault(core.assigned[0], error="DistBackendError", peer_error=True)
     for agent in core.nodes:
         core.checked(agent, *findings.get(agent, ()))
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(type(core.state), "awaits_reconnection", True)  # holds the job in its planning
-        core.gate(*core.seats)
+        core.reach_barrier(*core.assigned)
         assert core.phase is JobPhase.PLANNING
         failed = failed_nodes(core.state)
     core.checked("n0", *findings.get("n0", ()))
@@ -51,7 +51,7 @@ def fail(core, **findings):
 
 
 def nodes(core):
-    return " ".join(dict.fromkeys(slot.partition("/")[0] for slot in core.seats))
+    return " ".join(dict.fromkeys(slot.partition("/")[0] for slot in core.assigned))
 
 
 @pytest.mark.parametrize("findings", [[FLAP], [DOWN], [FLAP, DOWN]])
@@ -212,7 +212,7 @@ def test_a_port_that_goes_down_does_not_interrupt_a_healthy_training():
 def test_with_rank_granularity_the_whole_node_is_left_or_else_the_gpu_at_the_port(ranks, left_on_n1):
     core = start(nodes=3, ranks=ranks, slots=2, granularity="rank")
     fail(core, n1=[FLAP])
-    assert [slot for slot in core.seats if slot.startswith("n1")] == left_on_n1
+    assert [slot for slot in core.assigned if slot.startswith("n1")] == left_on_n1
 
 
 def test_network_errors_that_differ_only_in_their_details_count_as_one_failure():
@@ -266,7 +266,7 @@ def test_many_degraded_nodes_share_one_short_warning():
     (line,) = core.logged("node_health")
     assert "297 more" in line
     assert len(line) < 500
-    assert "n0/0" not in core.seats
+    assert "n0/0" not in core.assigned
 
 
 def test_a_report_of_an_earlier_release_has_no_ports():

@@ -31,7 +31,7 @@ def fail(job, **offered):
     if offered:
         offer(job, "n0/0", **offered)
     else:
-        job.gate("n0/0")
+        job.reach_barrier("n0/0")
     return job
 
 
@@ -46,7 +46,7 @@ def test_a_spare_takes_over_after_a_fifth_of_the_timeout():
     assert not gives_up(job, age_s=11.0)
     assert gives_up(job)
     job.settle()
-    assert job.seats == ["n0/0", "n2/0"]
+    assert job.assigned == ["n0/0", "n2/0"]
     (lost,) = (log for log in job.commands if isinstance(log, Log) and log.event == "node_lost")
     assert "set --heartbeat-timeout" in advice_for(lost.timeout)
 

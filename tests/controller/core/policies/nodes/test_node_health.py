@@ -34,20 +34,20 @@ def start(agents=3, per_node=1, **findings):
         if core.order(agent).kill:
             core.gone(f"{agent}/0", 0, killed_by="the controller")
         else:
-            core.gate(f"{agent}/0")
+            core.reach_barrier(f"{agent}/0")
     if core.phase is JobPhase.RUNNING:
-        core.enter(*core.seats)
+        core.enter(*core.assigned)
     return core
 
 
 @pytest.mark.parametrize("finding", [XID, BAD_NODE, DOUBT])
 def test_a_spare_takes_the_place_of_a_node_with_a_finding(finding):
-    assert start(n0=[finding]).seats == ["n1/0", "n2/0"]
+    assert start(n0=[finding]).assigned == ["n1/0", "n2/0"]
     core = start()
     core.fault("n0/0")
     check_all(core, n1=[finding])
     core.settle()
-    assert core.seats == ["n0/0", "n2/0"]
+    assert core.assigned == ["n0/0", "n2/0"]
     assert bool(core.order("n1").kill) == (finding is not DOUBT)
 
 
@@ -64,7 +64,7 @@ def test_only_an_error_of_cuda_confirms_a_suspected_gpu(message, is_excluded):
 
 
 def test_a_doubt_ends_no_job():
-    assert start(2, n0=[DOUBT], n1=[DOUBT]).seats == ["n0/0", "n1/0"]
+    assert start(2, n0=[DOUBT], n1=[DOUBT]).assigned == ["n0/0", "n1/0"]
 
 
 def test_a_job_whose_nodes_all_fail_their_check_says_why():
@@ -74,7 +74,7 @@ def test_a_job_whose_nodes_all_fail_their_check_says_why():
 
 
 def test_a_finding_about_a_node_concerns_an_agent_that_joins_later():
-    assert start(4, per_node=2, n0=[BAD_NODE]).seats == ["n2/0", "n3/0"]
+    assert start(4, per_node=2, n0=[BAD_NODE]).assigned == ["n2/0", "n3/0"]
 
 
 def test_a_restart_waits_for_the_checks_and_names_a_missing_one():
@@ -82,11 +82,11 @@ def test_a_restart_waits_for_the_checks_and_names_a_missing_one():
     core.fault("n0/0")
     core.checked("n0")
     core.checked("n2")
-    core.gate("n0/0", "n1/0")
+    core.reach_barrier("n0/0", "n1/0")
     assert "health checks" in waiting_for(core.state, awaits_first_step=False)
     core.wait()
     core.settle()
-    assert core.seats == ["n0/0", "n2/0"]
+    assert core.assigned == ["n0/0", "n2/0"]
     assert "host1" in core.logged("node_health")[0]
 
 
@@ -106,7 +106,7 @@ def test_a_process_that_was_started_before_the_finding_gets_no_rank():
     core.respawn("n1/0")
     core.report("n1/0", phase=SlotPhase.AT_BARRIER)
     core.settle()
-    assert core.seats == ["n0/0", "n2/0"]
+    assert core.assigned == ["n0/0", "n2/0"]
     core.gone("n1/0", killed_by="the controller")
     assert core.order("n1").generations == {}
 

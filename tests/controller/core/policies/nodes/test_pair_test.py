@@ -73,7 +73,7 @@ class Fabric(Cluster):
         return EndResult(end.link, EndState.PASSED)
 
     def settle(self):
-        self.gate(*[self.state.round.assignments[rank].slot for rank in sorted(self.state.round.to_settle)])
+        self.reach_barrier(*[self.state.round.assignments[rank].slot for rank in sorted(self.state.round.to_settle)])
         self.renew()
         while self.phase is JobPhase.PLANNING:
             if not self.state.pair_test.is_running:
@@ -83,7 +83,7 @@ class Fabric(Cluster):
             else:
                 return
         if self.phase is JobPhase.RUNNING:
-            self.enter(*self.seats)
+            self.enter(*self.assigned)
 
     def hang(self):
         wait_in_one_collective(self, reporters=self.world[:2], in_collective=True)
@@ -337,4 +337,4 @@ def test_the_agents_of_a_node_are_tested_together():
     core.hang()
     first, _ = core.trials.values()
     assert (first[0], first[1]) == ([("n0", 0), ("n2", 0)], [("n1", 1), ("n3", 1)])
-    assert (core.suspects, {"n2/0", "n3/0"} & set(core.seats)) == (["host1"], set())
+    assert (core.suspects, {"n2/0", "n3/0"} & set(core.assigned)) == (["host1"], set())

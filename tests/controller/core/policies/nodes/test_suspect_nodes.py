@@ -23,7 +23,7 @@ NVLINK = "CUDA error: Invalid access of peer GPU memory over nvlink or a hardwar
 def test_a_spare_replaces_a_node_whichever_rank_fails_first(granularity, fault):
     core = started(granularity=granularity)
     fail_on(core, "n1", **fault)
-    assert (core.index, core.seats) == (3, ["n0/0", "n0/1", "n2/0", "n2/1"])
+    assert (core.index, core.assigned) == (3, ["n0/0", "n0/1", "n2/0", "n2/1"])
 
 
 def test_errors_of_a_gpu_count_at_whichever_line_they_surface():

@@ -25,12 +25,12 @@ def test_a_job_with_spares_in_several_racks_warns_once(domains, settings, count)
     core.attach()
     for index, domain in enumerate(domains):
         core.checked(f"n{index}", domain=domain)
-    core.gate(*core.states)
-    core.enter(*core.seats)
+    core.reach_barrier(*core.states)
+    core.enter(*core.assigned)
     core.fault("n0/0")
     for index, domain in enumerate(domains):
         core.checked(f"n{index}", domain=domain)
     core.settle()
-    core.enter(*core.seats)
+    core.enter(*core.assigned)
     assert core.index == 1
     assert core.logged("allocation") == [Mentions("2 NVLink domains", "--segment-size")] * count

@@ -23,7 +23,7 @@ class Candidate:
 
 def place(candidates: list[Candidate], previous: dict[int, Candidate], size: int) -> dict[int, str]:
     """Return the names of the slots that get a rank."""
-    return {rank: seated.slot for rank, seated in placement.place(candidates, previous, size).items()}
+    return {rank: placed.slot for rank, placed in placement.place(candidates, previous, size).items()}
 
 
 def job(nodes: int, per_node: int, groups: int = 0) -> list[Candidate]:
@@ -35,7 +35,7 @@ def job(nodes: int, per_node: int, groups: int = 0) -> list[Candidate]:
     ]
 
 
-def first_seats(slots: list[Candidate], size: int) -> dict[int, Candidate]:
+def first_placement(slots: list[Candidate], size: int) -> dict[int, Candidate]:
     by_name = {candidate.slot: candidate for candidate in slots}
     return {rank: by_name[slot] for rank, slot in place(slots, {}, size).items()}
 
@@ -44,36 +44,36 @@ def check(slots: list[Candidate], dead: set[str], before: dict[int, Candidate], 
     """Assert every property that an assignment must have."""
     alive = [candidate for candidate in slots if candidate.slot not in dead]
     by_name = {candidate.slot: candidate for candidate in slots}
-    seats = place(alive, before, size)
-    assert sorted(seats) == list(range(size)), "ranks are 0..n-1"
-    assert len(set(seats.values())) == size, "no slot has two ranks"
-    assert not set(seats.values()) & dead, "the dead do not run"
+    assigned = place(alive, before, size)
+    assert sorted(assigned) == list(range(size)), "ranks are 0..n-1"
+    assert len(set(assigned.values())) == size, "no slot has two ranks"
+    assert not set(assigned.values()) & dead, "the dead do not run"
     for rank, candidate in before.items():
         if candidate.slot not in dead and rank < size:
-            assert seats[rank] == candidate.slot, "a survivor keeps its rank"
+            assert assigned[rank] == candidate.slot, "a survivor keeps its rank"
     movers = {c.slot for rank, c in before.items() if rank >= size and c.slot not in dead}
     holes = [rank for rank in range(size) if rank not in before or before[rank].slot in dead]
-    moved = movers & set(seats.values())
+    moved = movers & set(assigned.values())
     assert len(moved) == min(len(movers), len(holes)), "survivors move before spares are used"
-    check_nearness(by_name, before, seats, holes, alive)
+    check_nearness(by_name, before, assigned, holes, alive)
 
 
 def check_nearness(
     by_name: dict[str, Candidate],
     before: dict[int, Candidate],
-    seats: dict[int, str],
+    assigned: dict[int, str],
     holes: list[int],
     alive: list[Candidate],
 ) -> None:
     """Assert that no hole is filled from afar while a nearer candidate is unused or fills another node's hole."""
-    seated = set(seats.values())
-    idle = [c for c in alive if c.slot not in seated]
+    placed = set(assigned.values())
+    idle = [c for c in alive if c.slot not in placed]
     was_active = {c.slot for c in before.values()}
     idle_reserves = [c for c in idle if c.slot not in was_active]
     for rank in holes:
         if rank not in before:
             continue
-        last, now = before[rank], by_name[seats[rank]]
+        last, now = before[rank], by_name[assigned[rank]]
         if now.slot in was_active:
             continue  # a survivor that must move is placed before any hot spare
         if now.node != last.node:
@@ -90,7 +90,7 @@ LAYOUTS = [(1, 8, 0), (2, 4, 0), (4, 2, 0), (8, 1, 0), (4, 2, 2), (8, 1, 4)]
 @pytest.mark.parametrize("multiple", [1, 2])
 def test_every_dead_set_of_eight(layout: tuple[int, int, int], target: int | None, multiple: int) -> None:
     slots = job(*layout)
-    before = first_seats(slots, world_size(8, target, 1, multiple))
+    before = first_placement(slots, world_size(8, target, 1, multiple))
     sets = 0
     for count in range(1, 9):
         for dead in itertools.combinations([c.slot for c in slots], count):
@@ -113,7 +113,7 @@ def test_ten_thousand_random_dead_sets_of_larger_jobs() -> None:
         total = len(slots)
         multiple = chance.choice((1, 1, 1, per_node))
         target = chance.choice((None, max(multiple, (total * 3 // 4) // multiple * multiple)))
-        before = first_seats(slots, world_size(total, target, 1, multiple))
+        before = first_placement(slots, world_size(total, target, 1, multiple))
         dead = set(chance.sample([c.slot for c in slots], chance.randint(1, total)))
         if total - len(dead) < multiple:
             continue
@@ -147,19 +147,19 @@ def test_the_spare_of_the_same_node_takes_the_dead_rank() -> None:
     before = {
         rank: slots[at] for rank, at in enumerate((0, 1, 2, 4, 5, 6))
     }  # the last slot of each node is a hot spare
-    seats = place([c for c in slots if c.slot != "n1/1"], before, 6)
-    assert seats[4] == "n1/3"
-    seats = place([c for c in slots if c.slot != "n0/2"], before, 6)
-    assert seats[2] == "n0/3"
+    assigned = place([c for c in slots if c.slot != "n1/1"], before, 6)
+    assert assigned[4] == "n1/3"
+    assigned = place([c for c in slots if c.slot != "n0/2"], before, 6)
+    assert assigned[2] == "n0/3"
 
 
 def test_without_a_spare_on_the_node_the_group_comes_first() -> None:
     slots = job(4, 2, groups=2)
     before = {rank: slots[at] for rank, at in enumerate((0, 1, 4, 5))}  # n1 is a spare node of g0, n3 one of g1
-    seats = place([c for c in slots if c.node != "n2"], before, 4)
-    assert [seats[2], seats[3]] == ["n3/0", "n3/1"]
-    seats = place([c for c in slots if c.node != "n0"], before, 4)
-    assert [seats[0], seats[1]] == ["n1/0", "n1/1"]
+    assigned = place([c for c in slots if c.node != "n2"], before, 4)
+    assert [assigned[2], assigned[3]] == ["n3/0", "n3/1"]
+    assigned = place([c for c in slots if c.node != "n0"], before, 4)
+    assert [assigned[0], assigned[1]] == ["n1/0", "n1/1"]
 
 
 def test_a_shrunk_world_moves_the_highest_ranks_into_the_holes() -> None:
@@ -175,5 +175,5 @@ def test_the_first_plan_follows_the_initial_order() -> None:
 
 def test_a_node_that_moves_in_a_shrinking_world_keeps_the_order_of_its_ranks() -> None:
     slots = job(3, 4)
-    seats = place(slots[4:], first_seats(slots, 12), 8)
-    assert [seats[rank] for rank in range(4)] == ["n2/0", "n2/1", "n2/2", "n2/3"]
+    assigned = place(slots[4:], first_placement(slots, 12), 8)
+    assert [assigned[rank] for rank in range(4)] == ["n2/0", "n2/1", "n2/2", "n2/3"]

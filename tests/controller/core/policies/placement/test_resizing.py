@@ -22,12 +22,12 @@ def shrunk(**settings):
     core.published(100)
     core.silent("n2")
     core.settle()
-    assert len(core.seats) == 2
+    assert len(core.assigned) == 2
     return core
 
 
 def refuse(core):
-    for slot in core.seats:
+    for slot in core.assigned:
         core.fault(slot, error=WORLD_SIZE_MISMATCH)
     core.settle()
 
@@ -39,9 +39,9 @@ def test_the_job_waits_for_a_replacement_and_spends_no_budget():
     core.processes["n2"] += 100
     core.states["n2/0"] = SlotState("n2/0", 0, 1, SlotPhase.STARTING)
     core.attach("n2")
-    core.take_stock("n2")
-    core.gate("n2/0")
-    assert (len(core.seats), core.resumed) == (3, (100, "durable"))
+    core.report_inventory("n2")
+    core.reach_barrier("n2/0")
+    assert (len(core.assigned), core.resumed) == (3, (100, "durable"))
 
 
 @pytest.mark.parametrize(("retries", "code"), [(0, ExitCode.WORLD_TOO_SMALL), (2, ExitCode.REQUEUE)])
@@ -55,7 +55,7 @@ def test_without_a_replacement_the_job_is_requeued(retries, code):
 @pytest.mark.parametrize("saved", [1, 3])
 def test_a_launch_with_a_refused_size_ends_with_97(saved):
     core = SavingHarness((1, 1))
-    core.stock["n0"] = [msgspec.structs.replace(core.found(100), world_size=saved)]
+    core.inventory["n0"] = [msgspec.structs.replace(core.found(100), world_size=saved)]
     refuse(core.open())
     assert core.ending[0] == ExitCode.STATE_MISMATCH
 
@@ -77,7 +77,7 @@ def shrunk_with_own_checkpoints(*, has_saved, **settings):
     core.do(FrameworkCheckpoint(100, round=0, seconds=seconds))
     core.silent("n2")
     core.settle()
-    assert len(core.seats) == 2
+    assert len(core.assigned) == 2
     return core
 
 
@@ -108,7 +108,7 @@ def test_a_further_function_may_refuse_what_an_elastic_job_has_allowed():
     core.do(ScriptConfigured({GROUP_SIZE: 1}))
     start(core)
     assert core.order("n0").is_elastic
-    core.returns(*core.seats)
+    core.returns(*core.assigned)
     core.do(ScriptConfigured({"inexact_data": "refuse"}))
-    core.gate(*core.states)
+    core.reach_barrier(*core.states)
     assert core.order("n0").from_script["inexact_data"] == "refuse"

@@ -52,7 +52,7 @@ def complete_planned_restart(core):
 
 def repeat_on_n0(core, **fault):
     for _ in range(4):
-        if core.phase is JobPhase.RUNNING and "n0/0" in core.seats:
+        if core.phase is JobPhase.RUNNING and "n0/0" in core.assigned:
             core.now += 60
             core.fault("n0/0", step=5, **fault)
             core.settle()
@@ -153,7 +153,7 @@ def test_ranks_move_only_to_a_better_node_and_whenever_that_is_announced(move, d
     is_better = is_better or (not doubt.effect.excludes and doubt.mildness > MOVES[move].mildness)
     if (move, doubt) == (has_bad_path, Reason.SITS_OUT):
         is_better = True  # the first failure has ended that sit-out
-    has_moved = "n0/0" not in core.seats
+    has_moved = "n0/0" not in core.assigned
     assert has_moved == is_better
     lines = [command.text for command in core.commands if hasattr(command, "text")]
     is_announced = any(promise in line and "if there is one" not in line for line in lines for promise in PROMISES)
@@ -166,7 +166,7 @@ def test_ranks_move_only_to_a_better_node_and_whenever_that_is_announced(move, d
 def after_network_fault(*findings, **settings):
     """Return a job whose only hot spare is n1, which has kept failing with `findings`."""
     core = training(**settings)
-    while "n1/0" in core.seats:
+    while "n1/0" in core.assigned:
         core.now += 60
         core.fault("n1/0", **NETWORK)
         for agent in core.nodes:
@@ -197,7 +197,7 @@ def test_a_straggler_that_was_swapped_out_takes_over_from_a_dead_port():
     core.fault("n2/0", **NETWORK)
     core.checked("n1", DOWN)
     core.settle()
-    assert core.seats[:4] == ["n4/0", "n4/1", "n0/0", "n0/1"]
+    assert core.assigned[:4] == ["n4/0", "n4/1", "n0/0", "n0/1"]
 
 
 def test_the_log_says_if_an_announced_move_has_lost_its_hot_spare():
@@ -206,7 +206,7 @@ def test_the_log_says_if_an_announced_move_has_lost_its_hot_spare():
     core.silent("n4")
     del core.states["n4/0"], core.states["n4/1"]
     complete_planned_restart(core)
-    assert (len(core.seats), core.logged("not_moved")) == (2 * NODES, [Mentions("straggler", "the ranks stay")])
+    assert (len(core.assigned), core.logged("not_moved")) == (2 * NODES, [Mentions("straggler", "the ranks stay")])
 
 
 def test_a_rollback_forgets_no_doubt():
@@ -226,7 +226,7 @@ def test_an_elastic_job_really_swaps_its_straggler():
     rank_0_straggles(core)
     assert core.state.stop.planned
     core.restart()
-    assert "n0/0" not in core.seats
+    assert "n0/0" not in core.assigned
 
 
 def test_a_swap_in_a_job_without_active_world_size():
@@ -234,14 +234,14 @@ def test_a_swap_in_a_job_without_active_world_size():
     core.silent("n2")
     core.settle()
     core.attach("n2")
-    core.take_stock("n2")
-    core.gate("n2/0")
-    assert len(core.seats) == 2
+    core.report_inventory("n2")
+    core.reach_barrier("n2/0")
+    assert len(core.assigned) == 2
     rank_0_straggles(core)
     assert core.state.stop.planned
     leave(core, 40)
     come_back(core)
-    assert "n0/0" not in core.seats
+    assert "n0/0" not in core.assigned
 
 
 def test_a_planned_restart_avoids_a_spare_node_whose_port_is_down():
@@ -250,7 +250,7 @@ def test_a_planned_restart_avoids_a_spare_node_whose_port_is_down():
     rank_0_straggles(core)
     leave(core, 40)
     come_back(core)
-    assert core.seats[0].startswith("n3")
+    assert core.assigned[0].startswith("n3")
 
 
 def test_ranks_do_not_move_from_a_dead_port_to_a_port_that_is_down():
@@ -263,7 +263,7 @@ def test_ranks_do_not_move_from_a_dead_port_to_a_port_that_is_down():
     core.fault("n1/0", **NETWORK)
     core.checked("n0", DOWN)
     core.settle()
-    assert core.seats[0] == "n0/0"
+    assert core.assigned[0] == "n0/0"
 
 
 def test_a_swap_that_is_called_off_is_not_planned_again_at_once():
@@ -274,10 +274,10 @@ def test_a_swap_that_is_called_off_is_not_planned_again_at_once():
     come_back(core)
     core.silent("n2")
     core.settle()
-    assert core.seats == ["n0/0", "n1/0"]
+    assert core.assigned == ["n0/0", "n1/0"]
     core.attach("n2")
-    core.take_stock("n2")
-    core.gate("n2/0")
+    core.report_inventory("n2")
+    core.reach_barrier("n2/0")
     rank_0_straggles(core)
     assert core.state.stop.planned
     tentative_restart._call_off(core.state, core.state.stop.tentative, "the disk is full")

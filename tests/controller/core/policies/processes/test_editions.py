@@ -52,10 +52,10 @@ def test_only_a_failure_of_the_code_before_a_step_undoes_a_reload(settings, faul
     launched = edition_of(core)
     core.ask(Action.RELOAD)
     core.fault("n0/0")
-    core.gate(*core.seats)
+    core.reach_barrier(*core.assigned)
     core.renew()
-    core.enter(*core.seats)
+    core.enter(*core.assigned)
     core.fault("n0/0", **{"step": -1} | fault)
-    core.gate(*core.seats)
+    core.reach_barrier(*core.assigned)
     assert (edition_of(core) == launched) is goes_back
     assert len(core.logged("kept_code")) == goes_back

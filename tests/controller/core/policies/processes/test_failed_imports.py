@@ -31,9 +31,9 @@ def fail_at_start(core, *agents):
         core.attach()
     for slot in slots_of(*agents):
         core.gone(slot, 1, stderr=f"Traceback (most recent call last):\n{ERROR}\n")
-    core.gate(*(slot for slot, state in core.states.items() if state.phase is SlotPhase.STARTING))
+    core.reach_barrier(*(slot for slot, state in core.states.items() if state.phase is SlotPhase.STARTING))
     if core.phase is JobPhase.RUNNING:
-        core.enter(*core.seats)
+        core.enter(*core.assigned)
 
 
 def fail_in_round(core, *agents):
@@ -56,14 +56,14 @@ def test_a_spare_takes_the_place_of_the_node(fail, agent):
     core = job(spares=1)
     fail(core, agent)
     assert (core.phase, excluded(core)) == (JobPhase.RUNNING, {agent})
-    assert set(slots_of("n2")) < set(core.seats)
+    assert set(slots_of("n2")) < set(core.assigned)
     assert "our_model" in core.logged("suspect")[0]
 
 
 def test_a_spare_that_cannot_import_does_not_end_the_job():
     core = job(spares=1)
     fail_at_start(core, "n2")
-    assert (core.seats, excluded(core)) == (slots_of("n0", "n1"), {"n2"})
+    assert (core.assigned, excluded(core)) == (slots_of("n0", "n1"), {"n2"})
 
 
 @both
@@ -100,8 +100,8 @@ def test_a_node_that_fails_before_the_others_have_joined_does_not_end_the_job():
     for slot in slots_of("n1"):
         core.gone(slot, 1, stderr=ERROR)
     core.attach("n0", "n2")
-    core.gate(*slots_of("n0", "n2"))
-    assert (core.seats, excluded(core)) == (slots_of("n0", "n2"), {"n1"})
+    core.reach_barrier(*slots_of("n0", "n2"))
+    assert (core.assigned, excluded(core)) == (slots_of("n0", "n2"), {"n1"})
 
 
 @pytest.mark.parametrize(("failing", "code", "nodes"), [(2, 0, {"n1", "n2"}), (3, ExitCode.FAILED, set())])
@@ -187,7 +187,7 @@ def test_an_import_that_fails_once_after_the_attempt_has_trained_costs_only_a_re
     core = job(spares, num_job_retries_on_failure=0).form()
     core.report("n0/0", step=500)
     fail_in_round(core, "n1")
-    assert (core.seats, excluded(core), core.now < 1) == (slots_of("n0", "n1"), set(), True)
+    assert (core.assigned, excluded(core), core.now < 1) == (slots_of("n0", "n1"), set(), True)
 
 
 @pytest.mark.parametrize(("spares", "rounds", "code"), [(2, 2, 0), (1, 3, ExitCode.REQUEUE)])
@@ -219,7 +219,7 @@ def test_a_script_that_reports_no_steps_also_retries_in_place_once_it_has_run_fo
     core = job(spares=1).form()
     core.now += 70
     fail_in_round(core, "n1")
-    assert (core.seats, excluded(core), core.now < 71) == (slots_of("n0", "n1"), set(), True)
+    assert (core.assigned, excluded(core), core.now < 71) == (slots_of("n0", "n1"), set(), True)
 
 
 def test_processes_that_wait_for_the_node_in_their_own_rendezvous_start_again_with_new_ranks():
@@ -246,12 +246,12 @@ def bad(core):
 
 def test_a_typo_and_one_slow_node_in_a_round_blame_no_node():
     core = CoreHarness((2,) * 12, msgspec.structs.replace(SETTINGS, active_world_size=24), past=WORKED).form()
-    for slot in core.seats[:-2]:
+    for slot in core.assigned[:-2]:
         core.fault(slot, error="ModuleNotFoundError", message=ERROR)
     if core.phase is JobPhase.RUNNING:
         core.wait()
-    for slot in core.seats[-2:]:  # the slow node fails in the same way, or is interrupted first
-        core.gate(slot)
+    for slot in core.assigned[-2:]:  # the slow node fails in the same way, or is interrupted first
+        core.reach_barrier(slot)
     core.settle()
     assert (core.ending[0], bad(core)) == (1, [])
 
@@ -280,7 +280,7 @@ def test_a_typo_in_an_elastic_job_below_its_maximum_is_not_requeued():
 def test_an_import_of_rank_0_that_follows_it_to_the_spare_blames_no_node():
     core = CoreHarness((2,) * 5, msgspec.structs.replace(SETTINGS, active_world_size=8), past=WORKED).form()
     while core.phase is JobPhase.RUNNING:
-        core.fault(core.seats[0], error="ModuleNotFoundError", message="No module named 'wandb'")
+        core.fault(core.assigned[0], error="ModuleNotFoundError", message="No module named 'wandb'")
         if core.phase is JobPhase.RUNNING:
             core.wait()
         core.settle()
@@ -290,7 +290,7 @@ def test_an_import_of_rank_0_that_follows_it_to_the_spare_blames_no_node():
 def test_clearing_covers_more_than_eight_nodes():
     core = CoreHarness((1,) * 30, msgspec.structs.replace(SETTINGS, active_world_size=20)).form()
     while core.phase is JobPhase.RUNNING:
-        for slot in core.seats[10:]:  # the last pipeline stage
+        for slot in core.assigned[10:]:  # the last pipeline stage
             core.fault(slot, error="ModuleNotFoundError", message=ERROR)
         if core.phase is JobPhase.RUNNING:
             core.wait()

@@ -29,7 +29,7 @@ def test_the_preview_waits_for_all_agents_and_equals_the_first_round():
     join(core, "n0")
     preview = core.order("n1")
     assert (preview.phase, preview.world_size, preview.master_port) == (Phase.HOLD, 4, 7000)
-    core.gate(*core.states)
+    core.reach_barrier(*core.states)
     first = core.order("n1")
     assert first.phase is Phase.RUN
     for name in ("assignments", "world_size", "local_world_size", "group_rank", "group_world_size", "master_addr"):
@@ -56,8 +56,8 @@ def test_a_doubt_without_a_spare_keeps_the_size_and_the_segments(problem, domain
     core.checked("n2", domain="a")
     core.checked("n3", domain="b")
     assert core.order("n0").first_world == (4, 4)
-    core.gate(*core.states)
-    assert core.seats == ["n0/0", "n2/0", "n1/0", "n3/0"]
+    core.reach_barrier(*core.states)
+    assert core.assigned == ["n0/0", "n2/0", "n1/0", "n3/0"]
 
 
 def test_a_missing_agent_is_waited_for_once():
@@ -66,7 +66,7 @@ def test_a_missing_agent_is_waited_for_once():
         core.wait()
         assert round(core.now) == seconds
         assert core.order("n0").world_size == 2
-        core.gate("n0/0", "n0/1")
+        core.reach_barrier("n0/0", "n0/1")
         assert core.phase is JobPhase.RUNNING
         assert len(core.logged("forming_late")) == 1
 
@@ -99,6 +99,6 @@ def test_a_script_that_ends_before_its_agent_knows_of_the_adoption_is_complete()
 
 def test_no_script_is_adopted_once_a_process_has_reached_the_restart_barrier():
     core = joined("n0", layout=(2,))
-    core.gate("n0/1")
+    core.reach_barrier("n0/1")
     core.report("n0/0", port=7000)
     assert core.phase is JobPhase.FORMING

@@ -17,13 +17,13 @@ def recover(core, *, blocks):
     if blocks:
         core.fault("n0/1", FaultKind.BARRIER_LATE, error=RECOVERY_FAILED, in_collective=True)
         core.gone("n0/1", killed_by="blocked")
-    core.gate("n0/0", *([] if blocks else ["n0/1"]))
+    core.reach_barrier("n0/0", *([] if blocks else ["n0/1"]))
     replaced = doomed(core)
     for slot in replaced:
         core.gone(slot, killed_by="replaced")
     for slot in {*replaced, *(["n0/1"] if blocks else [])}:
         core.respawn(slot)
-    core.enter(*core.seats)
+    core.enter(*core.assigned)
     return replaced
 
 
@@ -50,10 +50,10 @@ def test_one_late_rank_of_many_does_not_lead_to_the_fallback():
         core.fault("n0/0")
         core.fault("n0/1", FaultKind.BARRIER_LATE, error=RECOVERY_FAILED, in_collective=True)
         core.gone("n0/1", killed_by="blocked")
-        core.gate(*(f"n0/{index}" for index in range(8) if index != 1))
+        core.reach_barrier(*(f"n0/{index}" for index in range(8) if index != 1))
         assert doomed(core) == []
         core.respawn("n0/1")
-        core.enter(*core.seats)
+        core.enter(*core.assigned)
     assert core.index == 3
 
 
@@ -68,7 +68,7 @@ def test_the_abort_before_a_rescue_gets_its_full_timeout_in_process_mode():
 def fail(core, slot, **evidence):
     """End the round with an exception in `slot` before any step. Returns the slots whose processes are replaced."""
     core.fault(slot, **{"step": -1, "reused": True} | evidence)
-    core.gate(*core.seats)
+    core.reach_barrier(*core.assigned)
     replaced = doomed(core)
     for each in replaced:
         core.gone(each, killed_by="replaced")
@@ -120,4 +120,4 @@ def test_a_failing_process_is_also_replaced_without_respawn():
     core = three_ranks(respawn=False)
     fail(core, "n0/0", error="OSError", reused=False)
     assert [fail(core, "n0/1") for _ in range(2)] == [[], ["n0/1"]]
-    assert len(core.seats) == 3
+    assert len(core.assigned) == 3

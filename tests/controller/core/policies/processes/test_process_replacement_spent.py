@@ -27,7 +27,7 @@ def running(nodes=3, harness=SingleUseHarness, **settings):
 
 def failed(core):
     core.fault("n0/0")
-    core.gate(*RANKS)
+    core.reach_barrier(*RANKS)
     return core
 
 
@@ -39,7 +39,7 @@ def test_spent_processes_are_replaced_in_their_slots_without_blame(respawn, gran
         core.report("n0/0", step=100 * faults)
         assert doomed(failed(core)) == RANKS
         core.settle()
-        assert (core.index, core.seats, core.state.budget.rank_faults) == (faults, RANKS, faults)
+        assert (core.index, core.assigned, core.state.budget.rank_faults) == (faults, RANKS, faults)
     assert [state.generation for state in core.states.values()] == [4, 4, 1]
     assert len(core.logged("fault")) == 3
     assert core.logged("killed") == core.logged("slot_gone") == core.logged("restart_mode") == []
@@ -49,10 +49,10 @@ def test_spent_processes_are_replaced_in_their_slots_without_blame(respawn, gran
 def test_only_the_spent_one_of_reusable_processes_is_replaced():
     core = running(harness=SavingHarness)
     core.fault("n0/0")
-    core.gate("n0/0")
+    core.reach_barrier("n0/0")
     core.report("n1/0", phase=SlotPhase.AT_BARRIER, reuse=Reuse.SPENT)
     assert core.renew() == ["n1/0"]
-    assert (core.index, core.seats, core.state.budget.rank_faults) == (1, RANKS, 1)
+    assert (core.index, core.assigned, core.state.budget.rank_faults) == (1, RANKS, 1)
 
 
 @pytest.mark.parametrize("fails_over", [False, True])
@@ -66,7 +66,7 @@ def test_a_hot_spare_takes_a_rank_only_if_its_new_process_is_late(mode, fails_ov
     core.respawn("n0/0")
     assert core.phase is JobPhase.PLANNING
     core.wait()
-    assert core.seats == ["n0/0", "n2/0"]
+    assert core.assigned == ["n0/0", "n2/0"]
     assert core.now - began == pytest.approx(core.settings.recovery_timeout, abs=0.1)
 
 
@@ -76,11 +76,11 @@ def test_a_hot_spare_takes_the_rank_of_a_dead_process_at_once(is_spent, respawn)
     core = running(respawn=respawn)
     if is_spent:
         core.fault("n0/0")
-        core.gate("n1/0")
+        core.reach_barrier("n1/0")
     core.gone("n1/0")
-    core.gate("n0/0")
+    core.reach_barrier("n0/0")
     assert core.renew() == ["n0/0"]
-    assert core.seats == ["n0/0", "n2/0"]
+    assert core.assigned == ["n0/0", "n2/0"]
     assert bool(core.order("n1").generations) is respawn
 
 
@@ -89,10 +89,10 @@ def test_a_hot_spare_takes_the_rank_of_a_dead_process_at_once(is_spent, respawn)
 def test_a_hot_spare_comes_before_the_successor_of_a_dead_process(nodes, successor, granularity):
     core = running(nodes=nodes, respawn=True, granularity=granularity)
     core.gone("n1/0")
-    core.gate("n0/0")
+    core.reach_barrier("n0/0")
     core.respawn("n1/0")
     assert core.renew() == ["n0/0"]
-    assert core.seats == ["n0/0", successor]
+    assert core.assigned == ["n0/0", successor]
 
 
 def test_a_process_that_cannot_finish_its_round_is_replaced_without_respawn():
@@ -100,19 +100,19 @@ def test_a_process_that_cannot_finish_its_round_is_replaced_without_respawn():
     core.fault("n0/0")
     core.fault("n1/0", FaultKind.BARRIER_LATE, error=RECOVERY_FAILED, in_collective=True)
     core.gone("n1/0", killed_by="blocked")
-    core.gate("n0/0")
+    core.reach_barrier("n0/0")
     core.renew()
     core.respawn("n1/0")
-    assert (core.index, core.seats) == (1, RANKS)
+    assert (core.index, core.assigned) == (1, RANKS)
 
 
 def test_a_process_that_is_spent_after_the_next_round_has_begun_becomes_a_hot_spare():
     core = running()
     core.silent("n1")
     core.settle()
-    assert core.seats == ["n0/0", "n2/0"]
+    assert core.assigned == ["n0/0", "n2/0"]
     core.attach("n1")
-    core.gate("n1/0")
+    core.reach_barrier("n1/0")
     assert core.renew() == ["n1/0"]
     assert (core.phase, core.index, [spare.slot for spare in hot_spares(core.state)]) == (JobPhase.RUNNING, 1, ["n1/0"])
 
@@ -121,14 +121,14 @@ def drained(**settings):
     core = running(**settings)
     assert ask(core, Action.DRAIN, "host1") == ""
     leave(core, 8)
-    core.gate(*RANKS)
+    core.reach_barrier(*RANKS)
     return core
 
 
 def test_a_drained_slot_gets_no_new_process():
     core = drained()
     assert core.renew() == ["n0/0"]
-    assert (core.seats, core.state.budget.restarts) == (["n0/0", "n2/0"], 0)
+    assert (core.assigned, core.state.budget.restarts) == (["n0/0", "n2/0"], 0)
     assert doomed(core) == ["n1/0"]
     assert core.order("n1").generations == {}
 
@@ -139,14 +139,14 @@ def test_a_drained_slot_gets_a_new_process_if_the_job_needs_it_after_all():
     assert core.renew() == ["n0/0"]
     assert core.phase is JobPhase.PLANNING
     assert core.renew() == ["n1/0"]
-    assert (core.index, core.seats) == (1, RANKS)
+    assert (core.index, core.assigned) == (1, RANKS)
 
 
 def test_the_round_does_not_wait_for_a_slot_that_is_drained_during_its_renewal():
     core = failed(running())
     ask(core, Action.DRAIN, "host1")
     core.respawn("n0/0")
-    assert (core.index, core.seats) == (1, ["n0/0", "n2/0"])
+    assert (core.index, core.assigned) == (1, ["n0/0", "n2/0"])
 
 
 def test_a_reload_replaces_each_process_once():
@@ -154,7 +154,7 @@ def test_a_reload_replaces_each_process_once():
     assert ask(core, Action.RELOAD) == ""
     leave(core, 8)
     assert core.renew() == [*RANKS, "n2/0"]
-    assert (core.index, core.seats, core.state.budget.restarts, doomed(core)) == (1, RANKS, 0, [])
+    assert (core.index, core.assigned, core.state.budget.restarts, doomed(core)) == (1, RANKS, 0, [])
 
 
 def test_a_stop_during_the_renewal_ends_the_job():

@@ -26,11 +26,11 @@ def pass_time(core, seconds):
 
 def test_no_timeout_applies_before_the_call_and_later_processes_get_as_long():
     core = started(3, active_world_size=2, elastic_wait=30.0)
-    core.gate("n0/2")  # a hot spare skips what only the ranks do
+    core.reach_barrier("n0/2")  # a hot spare skips what only the ranks do
     pass_time(core, HOURS)
     assert core.phase is JobPhase.FORMING
-    core.gate("n0/0", "n0/1")
-    assert core.seats == ["n0/0", "n0/1"]
+    core.reach_barrier("n0/0", "n0/1")
+    assert core.assigned == ["n0/0", "n0/1"]
     assert core.order("n0").from_script["startup_timeout"] >= 3 * HOURS
 
 
@@ -38,7 +38,7 @@ def test_a_rank_that_has_made_the_call_waits_as_long_as_megatron_would():
     core = started(min_world_size=2)
     pass_time(core, HOURS)
     core.do(ScriptConfigured({PEER_WAIT: HOURS}))
-    core.gate("n0/1")
+    core.reach_barrier("n0/1")
     pass_time(core, HOURS - 60)
     assert core.phase is JobPhase.FORMING
     pass_time(core, 61)

@@ -15,7 +15,7 @@ def with_stuck_rank(spares, **settings):
     """Return a job whose rank 2 has hung, and has been given up at `barrier_timeout`."""
     core = started(spares, min_world_size=4, **settings)
     core.fault("n1/0", FaultKind.HARD_HANG)
-    core.gate("n0/0", "n0/1", "n1/1")
+    core.reach_barrier("n0/0", "n0/1", "n1/1")
     core.wait()
     return core
 
@@ -32,7 +32,7 @@ def test_without_a_spare_the_job_asks_for_a_requeue_without_the_node():
 @pytest.mark.parametrize(("ends_late", "avoided"), [(False, {"n1"}), (True, set())])
 def test_with_a_spare_the_slot_is_given_up_unless_its_process_ends_in_time(ends_late, avoided):
     core = with_stuck_rank(spares=1)
-    core.enter(*core.seats)
+    core.enter(*core.assigned)
     if ends_late:
         core.gone("n1/0", killed_by="it hangs")
     core.now += core.settings.startup_timeout

@@ -110,8 +110,8 @@ def test_the_next_function_waits_for_the_first_checkpoint_in_the_new_directory()
     core = moving()
     save = core.written(8, Tier.DURABLE)
     core.report("n0/0", step=8)
-    core.returns(*core.seats)
-    for slot in core.seats:
+    core.returns(*core.assigned)
+    for slot in core.assigned:
         core.report(slot, phase=SlotPhase.AT_BARRIER, functions=1)
     assert core.index == 0
     core.report_saves("n0", core.save_report(save, SaveEvent.COMMITTED, Tier.DURABLE))
@@ -125,8 +125,8 @@ def test_the_next_function_also_waits_for_a_checkpoint_that_the_trainer_has_chos
     core.reply(7, 7, real_path="/new")
     core.reply(7, 7, ignores_due=True)
     core.written(9, Tier.DURABLE, written)
-    core.returns(*core.seats)
-    for slot in core.seats:
+    core.returns(*core.assigned)
+    for slot in core.assigned:
         core.report(slot, phase=SlotPhase.AT_BARRIER, functions=1)
     assert core.index == 0
     core.published(9)

@@ -17,7 +17,7 @@ def test_the_scripts_settings_shape_the_first_round_and_reach_every_agent():
     for _ in range(2):
         core.do(ScriptConfigured({"active_world_size": 2, "soft_timeout": 5.0, "hard_timeout": 90.0}))
     start(core)
-    assert len(core.seats) == 2
+    assert len(core.assigned) == 2
     assert core.logged("settings") == ["settings from the script: active_world_size = 2, soft_timeout = 5 s"]
     assert core.order("n0").from_script == core.order("n1").from_script == {"active_world_size": 2, "soft_timeout": 5}
 
@@ -33,7 +33,7 @@ def test_the_launcher_cannot_allow_a_size_that_a_fixed_batch_rules_out():
     core = forming((2, 2, 2), world_size_multiple_of=2)
     core.do(ScriptConfigured({"world_size_multiple_of": 4, "world_size_divisor_of": 24}))
     start(core)
-    assert len(core.seats) == 4
+    assert len(core.assigned) == 4
     assert core.logged("settings")[0].endswith("both apply")
 
 
@@ -41,7 +41,7 @@ def test_a_value_that_conflicts_with_another_of_the_launcher_is_dropped():
     core = forming(active_world_size=2)
     core.do(ScriptConfigured({"active_world_size": 4, "min_world_size": 4}))
     start(core)
-    assert (len(core.seats), core.state.settings.min_world_size) == (2, "auto")
+    assert (len(core.assigned), core.state.settings.min_world_size) == (2, "auto")
     assert "min_world_size = 4, and the launcher has active_world_size = 2" in core.logged("settings")[1]
 
 
@@ -95,7 +95,7 @@ def test_a_section_timeout_that_equals_its_default_reaches_the_agents_also_after
 def test_the_first_round_waits_for_the_checkpoints_in_a_directory_from_the_script():
     core = forming()
     core.do(ScriptConfigured({"non_persistent_local_ckpt_dir": "/local", "non_persistent_save_interval": 5}))
-    core.gate(*core.states)
+    core.reach_barrier(*core.states)
     assert core.phase is JobPhase.FORMING
 
 
@@ -134,10 +134,10 @@ def test_a_new_controller_keeps_the_scripts_settings_unless_it_has_its_own():
 def test_an_excluded_node_is_left_out_of_the_next_round():
     core = CoreHarness().form()
     core.do(RestartRestricted("n1", False, "its disk is full"))
-    assert len(core.seats) == 4
+    assert len(core.assigned) == 4
     core.fault("n0/0")
     core.settle()
-    assert core.seats == ["n0/0", "n0/1"]
+    assert core.assigned == ["n0/0", "n0/1"]
 
 
 def test_a_forbidden_restart_ends_the_job_at_the_next_fault():

@@ -24,11 +24,11 @@ def test_a_job_shrinks_to_an_allowed_size_or_ends(rules, size):
     core.do(ScriptConfigured({"min_world_size": 1} | rules))
     start(core)
     core.gone("n0/5")
-    core.gate(*(f"n0/{index}" for index in range(5)))
+    core.reach_barrier(*(f"n0/{index}" for index in range(5)))
     if size is None:
         assert core.ending[0] == ExitCode.WORLD_TOO_SMALL
     else:
-        assert (core.index, len(core.seats)) == (1, size)
+        assert (core.index, len(core.assigned)) == (1, size)
 
 
 def test_late_settings_restart_the_first_round_but_no_later_one():
@@ -36,6 +36,6 @@ def test_late_settings_restart_the_first_round_but_no_later_one():
     core.do(ScriptConfigured({"active_world_size": 2}))
     renew(core, *core.states)
     core.do(ScriptConfigured({"active_world_size": 2}))
-    assert (core.phase, core.index, len(core.seats), core.state.budget.rank_faults) == (JobPhase.RUNNING, 1, 2, 0)
+    assert (core.phase, core.index, len(core.assigned), core.state.budget.rank_faults) == (JobPhase.RUNNING, 1, 2, 0)
     core.do(ScriptConfigured({"active_world_size": 3}))
     assert core.ending[0] == ExitCode.USAGE

@@ -41,7 +41,7 @@ def test_the_first_world_outlasts_a_shrink_and_a_failover():
     core = forming(respawn=False, min_world_size=1)
     start(core)
     core.silent("n1")
-    core.gate("n0/0", "n0/1")
+    core.reach_barrier("n0/0", "n0/1")
     core.do(Opened("job", 1, 2, 2, Settings(respawn=False, min_world_size=1)))
     core.attach("n0")
     assert core.order("n0").world_size == 2
@@ -51,7 +51,7 @@ def test_the_first_world_outlasts_a_shrink_and_a_failover():
 def test_between_two_functions_the_ranks_win_over_a_hot_spare():
     core = forming(active_world_size=2)
     start(core)
-    core.returns(*core.seats)
+    core.returns(*core.assigned)
     configure(core, 7.0, function=1)
     configure(core, 5.0, function=None)
     configure(core, 7.0, function=1)

@@ -50,9 +50,9 @@ def test_damage_to_all_checkpoints_ends_the_job_and_names_the_trainers_own():
     core = SavingHarness((1, 1), RANK)
     core.attach()
     core.do(ScriptConfigured(OFFER))
-    core.stock["n0"] = [core.found(100, event=SaveEvent.BAD, why="a flipped bit")]
+    core.inventory["n0"] = [core.found(100, event=SaveEvent.BAD, why="a flipped bit")]
     for agent in core.nodes:
-        core.take_stock(agent)
-    core.gate(*core.states)
+        core.report_inventory(agent)
+    core.reach_barrier(*core.states)
     code, reason = core.ending
     assert (code, reason.endswith("has written itself, pass --save off")) == (ExitCode.CHECKPOINTS_SPENT, True)

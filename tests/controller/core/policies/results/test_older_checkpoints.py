@@ -18,7 +18,7 @@ BAD_STEP = 15
 
 
 def reject(core: SavingHarness) -> None:
-    (slot,) = core.seats
+    (slot,) = core.assigned
     check(core, slot, NAN, step=BAD_STEP)
     core.fault(slot, error="ResultRejected", step=BAD_STEP)
     core.settle()
@@ -92,9 +92,9 @@ def test_the_last_try_goes_to_the_checkpoint_that_megatron_has_written():
     core = SavingHarness((2,), replace(ONE_RANK, non_persistent_save_interval=2))
     core.attach()
     core.do(ScriptConfigured({key: value for key, value in OFFER.items() if key != "save"}))
-    core.take_stock("n0")
-    core.gate(*core.states)
-    core.enter(*core.seats)
+    core.report_inventory("n0")
+    core.reach_barrier(*core.states)
+    core.enter(*core.assigned)
     core.do(CommandLimits(0, saves_itself=True))
     core.do(FrameworkCheckpoint(8, round=0, seconds=1.0))
     diagnosed(core, 10, 11)

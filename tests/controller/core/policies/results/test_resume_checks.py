@@ -51,7 +51,7 @@ class Resumed(OperatedHarness):
             evidence = replace(evidence, recorded_loss=2.5 + rank, **EVIDENCE.get(comparison, {}))
         fields = {"loss": 2.5, "recorded_loss": 2.5, "evidence": replace(evidence, **found or {}), **fields}
         check = ResumeCheck(self.index, resumed_step, kind, resumed_step + count, count, **fields)
-        self.report(self.seats[rank], resume_check=check)
+        self.report(self.assigned[rank], resume_check=check)
 
     def all_compare(self, *args, **fields):
         for rank in (0, 1):
@@ -162,7 +162,7 @@ def test_a_retry_saves_nothing_costs_no_budget_and_ends_the_reuse_if_it_helps():
     core.all_compare("other_loss", **LOST_HOOK)
     core.written(11, DURABLE, [1])
     assert not core.orders("n0").commit
-    for slot in core.seats:
+    for slot in core.assigned:
         core.report(slot, rescue=RescueOffer(core.index, 12))
     assert not core.order("n0").rescue.tiers
     core.settle()
@@ -301,7 +301,7 @@ def test_no_retry_during_a_stop():
 
 def test_a_difference_in_a_failed_round_counts_without_a_retry():
     core = Resumed()
-    core.fault(core.seats[0])
+    core.fault(core.assigned[0])
     core.all_compare("other_loss")
     assert core.results == ["not_exact"]
 

@@ -107,9 +107,9 @@ def test_nothing_is_refused_after_a_rollback():
 
 def test_a_fault_during_the_comparison_does_not_get_the_wrong_step_rescued():
     core = resumed()
-    core.fault(core.seats[1])
+    core.fault(core.assigned[1])
     core.compare(0, "other_loss", **EDIT)
-    core.report(core.seats[0], rescue=RescueOffer(core.index, 11))
+    core.report(core.assigned[0], rescue=RescueOffer(core.index, 11))
     assert core.ending[0] == ExitCode.STATE_MISMATCH
     assert core.order("n0").rescue is None or not core.order("n0").rescue.tiers
 
@@ -120,7 +120,7 @@ def test_a_fault_during_the_comparison_does_not_get_the_wrong_step_rescued():
 def after_failed_device():
     core = resumed()
     core.all_compare("same_loss", 2)
-    core.again(core.seats[1], device_error=DeviceError.FAILED, step=12)
+    core.again(core.assigned[1], device_error=DeviceError.FAILED, step=12)
     return core
 
 

@@ -23,7 +23,7 @@ def megatron(limit=1, options=BRIDGE, layout=(1, 1, 1), past=None):
 
 def reject_on_two_devices(core, step=STEP):
     for _ in range(2):
-        reject(core, core.seats[1], step=step)
+        reject(core, core.assigned[1], step=step)
 
 
 def skipped(core):
@@ -126,7 +126,7 @@ def test_a_skip_is_withdrawn_for_good_if_the_next_step_is_rejected_too():
     assert core.resumed[0] < STEP
     assert "skipped_steps" not in core.state.training.remarks
     while core.finished is None and not core.state.code:
-        reject(core, core.seats[1])
+        reject(core, core.assigned[1])
     assert core.ending[0] == 17
     assert len(core.logged("skip")) == 2
 

@@ -25,14 +25,16 @@ NODES = replace(RANK, granularity="node", active_world_size=4)
 
 def fail(core, reports):
     """End the round. `reports` has the rejected results and further fields of a report, by rank and in their order."""
-    seats = core.seats
+    assigned = core.assigned
     for rank, (rejected, fields) in reports.items():
-        core.report(seats[rank], checked=CheckedStep(core.index, STEP, f"gpu of {seats[rank]}", rejected, **fields))
-    for rank in dict.fromkeys((*reports, *range(len(seats)))):
+        core.report(
+            assigned[rank], checked=CheckedStep(core.index, STEP, f"gpu of {assigned[rank]}", rejected, **fields)
+        )
+    for rank in dict.fromkeys((*reports, *range(len(assigned)))):
         if rank in reports and "role" not in reports[rank][1]:
-            core.fault(seats[rank], error="ResultRejected", step=STEP)
+            core.fault(assigned[rank], error="ResultRejected", step=STEP)
         else:
-            core.fault(seats[rank], error="PeerResultRejected", peer_error=True, step=STEP)
+            core.fault(assigned[rank], error="PeerResultRejected", peer_error=True, step=STEP)
     core.settle()
 
 
@@ -50,7 +52,7 @@ def test_the_spare_the_root_cause_and_the_count_follow_the_origin(order):
     core = job((1,) * 4, replace(RANK, active_world_size=3))
     reports = {0: ((replace(NAN, check="bucket"), NORM), PEER), 1: ((BEGINS, NORM), {}), 2: ((NAN, NORM), BYSTANDER)}
     fail(core, {rank: reports[rank] for rank in order})
-    assert core.seats == ["n0/0", "n3/0", "n2/0"]
+    assert core.assigned == ["n0/0", "n3/0", "n2/0"]
     assert core.logged("recovered") == [Mentions("after rank 1 (n1/0)")]
     assert counts(core) == "rejected results: 1 on n1/0"
 
@@ -73,7 +75,7 @@ def test_an_origin_that_recurs_on_another_node_clears_the_hardware_and_readmits_
     core = job((2, 2, 2), NODES)
     reports = {0: ((NORM,), PEER), 1: ((BEGINS, NORM), {}), 2: ((NAN,), BYSTANDER)}
     fail(core, reports)
-    assert (core.seats, excluded(core)) == (["n2/0", "n2/1", "n1/0", "n1/1"], ["n0/0", "n0/1"])
+    assert (core.assigned, excluded(core)) == (["n2/0", "n2/1", "n1/0", "n1/1"], ["n0/0", "n0/1"])
     fail(core, reports)
     assert Mentions("the hardware is not the cause") in core.logged("result")
     assert excluded(core) == []
@@ -91,7 +93,7 @@ def test_an_origin_that_recurs_on_another_node_clears_the_hardware_and_readmits_
 def test_without_an_origin_the_suspects_that_have_kept_their_gpu_are_named(reports, kept):
     core = job()
     fail(core, reports)
-    assert core.seats[min(reports)] == "n2/0"
+    assert core.assigned[min(reports)] == "n2/0"
     fail(core, reports)
     assert Mentions("on another device too", kept, "kept its device") in core.logged("result")
     assert Mentions("hardware is not") not in core.logged("result")
@@ -127,7 +129,7 @@ def test_a_transient_error_of_an_unknown_stage_counts_for_no_device():
 def test_the_node_of_a_faulty_gpu_stays_out_as_a_whole():
     core = job((2, 2, 2), NODES)
     reject(core, "n1/1")
-    assert core.seats == ["n0/0", "n0/1", "n2/0", "n2/1"]
+    assert core.assigned == ["n0/0", "n0/1", "n2/0", "n2/1"]
     check(core, "n2/1")
     assert (diagnoses(core), excluded(core)) == (["persistent"], ["n1/0", "n1/1"])
 
@@ -145,7 +147,7 @@ def test_without_a_spare_node_one_rank_moves_with_a_warning_if_that_splits_a_gro
     core = job(layout, NODES)
     core.state.script.asked = sizes or {}
     reject(core, "n1/1")
-    assert core.seats == ["n0/0", "n0/1", "n1/0", spare]
+    assert core.assigned == ["n0/0", "n0/1", "n1/0", spare]
     assert (Mentions("only rank 3", "splits") in core.logged("suspect")) == warns
 
 
@@ -154,7 +156,7 @@ def test_the_neighbours_of_a_faulty_gpu_are_the_last_spares():
     reject(core, "n1/1")
     check(core, "n2/1")
     reject(core, "n0/1", step=50)
-    assert core.seats == ["n0/0", "n1/0", "n2/0", "n2/1"]
+    assert core.assigned == ["n0/0", "n1/0", "n2/0", "n2/1"]
 
 
 def test_the_neighbours_of_a_faulty_gpu_keep_the_job_from_ending():
@@ -163,7 +165,7 @@ def test_the_neighbours_of_a_faulty_gpu_keep_the_job_from_ending():
     check(core, "n2/1")
     core.gone("n0/0")
     core.settle()
-    assert sorted(core.seats) == ["n1/0", "n2/0", "n2/1"]
+    assert sorted(core.assigned) == ["n1/0", "n2/0", "n2/1"]
 
 
 def test_an_origin_right_after_a_resume_quarantines_no_checkpoint():
@@ -172,7 +174,7 @@ def test_an_origin_right_after_a_resume_quarantines_no_checkpoint():
     core.published(STEP - 1)
     core.restart()
     fail(core, {0: ((BEGINS,), {}), 1: ((BEGINS,), {}), 2: ((NAN,), BYSTANDER)})
-    assert (core.state.round.resumed_step, core.seats[:2]) == (STEP - 1, ["n2/0", "n2/1"])
+    assert (core.state.round.resumed_step, core.assigned[:2]) == (STEP - 1, ["n2/0", "n2/1"])
 
 
 def test_with_data_parallelism_alone_a_recurring_loss_clears_the_hardware():
@@ -185,9 +187,9 @@ def test_with_data_parallelism_alone_a_recurring_loss_clears_the_hardware():
 def test_a_cleared_gpu_returns_although_its_neighbour_is_faulty():
     core = job((4,), replace(NODES, active_world_size=2))
     reject(core, "n0/0")
-    check(core, core.seats[0])
+    check(core, core.assigned[0])
     reject(core, "n0/1", step=STEP + 1)
-    check(core, core.seats[1], NAN, step=STEP + 1)
+    check(core, core.assigned[1], NAN, step=STEP + 1)
     assert excluded(core) == ["n0/0"]
 
 
@@ -196,7 +198,7 @@ def test_a_second_mismatch_of_replicas_moves_the_whole_node():
     for step in (11, 21):
         HashedRanks(core).begin("aaaa").report(step, "aaaa", {3: 1})
         core.settle()
-    assert core.seats == ["n0/0", "n0/1", "n2/0", "n2/1"]
+    assert core.assigned == ["n0/0", "n0/1", "n2/0", "n2/1"]
 
 
 @pytest.mark.parametrize("transient", [False, True])

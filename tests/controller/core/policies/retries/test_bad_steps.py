@@ -44,7 +44,7 @@ def hang(core, positions, after_step, *, reused=False, killed=None, options=BRID
     resumed_step = core.state.script.skip_options.resumed_step
     step = after_step if after_step > resumed_step else -1
     timeout = ExpiredTimeout("soft_timeout")
-    for slot in core.seats:
+    for slot in core.assigned:
         generation = core.states[slot].generation
         fault = Fault(Slot(slot), generation, core.index, FaultKind.SOFT_HANG, "no progress", timeout=timeout)
         core.report(slot, step=step, fault=replace(fault, step=step, reused=reused))
@@ -74,7 +74,7 @@ def leave_out_a_collective(core):
     ranks = ((0, 2, 1),)
     waits = Position("train.py:9", step=6, begun=(Operation("a", "a", "all_reduce", 1, ranks),))
     astray = Position("train.py:7", step=6, begun=(Operation("b", "b", "all_gather", 1, ranks),))
-    for slot in core.seats:
+    for slot in core.assigned:
         fault = Fault(Slot(slot), core.states[slot].generation, core.index, FaultKind.SOFT_HANG, "no progress", step=6)
         core.report(slot, step=6, fault=fault)
     core.locate({0: waits, 1: astray, 2: waits})
@@ -85,7 +85,7 @@ def test_another_script_tries_a_hot_spare_before_its_deadlock_ends_the_job():
     core = CoreHarness((1, 1, 1, 1), replace(SETTINGS, active_world_size=3, min_world_size=3)).form()
     for _ in range(3):
         leave_out_a_collective(core)
-    assert (core.phase, core.seats[1]) == (JobPhase.RUNNING, "n3/0")
+    assert (core.phase, core.assigned[1]) == (JobPhase.RUNNING, "n3/0")
     leave_out_a_collective(core)
     assert core.ending == (ExitCode.NO_PROGRESS, Mentions("deadlock twice in step 7"))
 
@@ -124,7 +124,7 @@ def test_deadlocks_in_different_steps_only_restart_the_job():
 def test_a_deadlock_in_reused_processes_is_retried_in_new_ones():
     core = megatron()
     hang(core, DEADLOCK, 6, reused=True)
-    assert [core.states[slot].generation for slot in core.seats] == [2, 2]
+    assert [core.states[slot].generation for slot in core.assigned] == [2, 2]
     hang(core, DEADLOCK, 6)
     assert core.ending[0] == ExitCode.NO_PROGRESS
 
@@ -158,9 +158,9 @@ def assert_until_the_end(core, detail=""):
     message = "AcceleratorError: CUDA error: device-side assert triggered"
     slots = set()
     while core.phase is JobPhase.RUNNING:
-        slots.add(core.seats[1])
-        core.report(core.seats[1], step=6)
-        core.fault(core.seats[1], error="AcceleratorError", message=message, detail=detail)
+        slots.add(core.assigned[1])
+        core.report(core.assigned[1], step=6)
+        core.fault(core.assigned[1], error="AcceleratorError", message=message, detail=detail)
         core.settle()
     return slots
 
@@ -201,6 +201,6 @@ def test_the_first_nan_that_megatron_raises_names_the_option_that_finds_a_faulty
     nan = "RuntimeError: Rank 1, node n1, device 0, iteration 7: Unexpected result nan (message='found NaN')"
     advice = Mentions("rank 1", "any stage", "rerun_mode=validate_results", "--rerun-mode validate_results")
     for message, times in (("RuntimeError: on purpose", 0), (nan, 1), (nan, 1)):
-        core.fault(core.seats[1], error="RuntimeError", message=message)
+        core.fault(core.assigned[1], error="RuntimeError", message=message)
         core.settle()
         assert core.logged("settings").count(advice) == times

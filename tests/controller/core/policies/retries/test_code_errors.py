@@ -16,7 +16,7 @@ from ..repeated_failures import fail, fail_to_the_end, recover, remedies, traine
 
 
 def fail_everywhere(core, error, **fault):
-    for slot in core.seats:
+    for slot in core.assigned:
         core.report(slot, step=95)
         core.fault(slot, error=error, **fault)
     recover(core)
@@ -77,7 +77,7 @@ def test_a_type_error_of_one_rank_gets_a_spare():
     core = CoreHarness((3,), msgspec.structs.replace(RANK, active_world_size=2)).form()
     for _ in range(3):
         fail_alone(core, "TypeError")
-    assert (core.phase, core.seats) == (JobPhase.RUNNING, ["n0/0", "n0/2"])
+    assert (core.phase, core.assigned) == (JobPhase.RUNNING, ["n0/0", "n0/2"])
 
 
 @pytest.mark.parametrize(("error", "origin"), [("TypeError", ErrorOrigin.LOADER), ("OSError", None)])

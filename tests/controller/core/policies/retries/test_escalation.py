@@ -180,7 +180,7 @@ def test_reaching_and_saving_steps_again_is_no_progress_even_across_failovers(ro
     for restarts in range(1, 12):
         core.do(Opened("job", 1, restarts + 1, 0, core.settings))
         core.attach()
-        core.take_stock("n0")
+        core.report_inventory("n0")
         core.written(60 + restarts, LOCAL)
         core.now += round_s
         fail(core, 70 + restarts)
@@ -227,7 +227,7 @@ def test_long_rounds_are_progress_if_save_is_set_but_unused():
 def test_a_step_of_an_earlier_attempt_is_no_progress():
     core = SavingHarness((2,), SETTINGS)
     core.state.budget.inherit(0, 0, (0, 95))
-    core.stock["n0"] = [core.found(80)]
+    core.inventory["n0"] = [core.found(80)]
     core.open()
     for step, restarts in ((85, 1), (90, 2), (96, 1)):
         fail(core, step)
@@ -277,7 +277,7 @@ def test_a_rollback_lowers_the_highest_step_of_earlier_attempts_once():
     for _ in range(3):
         core = SavingHarness((2,), msgspec.structs.replace(SETTINGS, ckpt_step=40, num_in_job_restarts=0))
         core.state.retries.follow(past)
-        core.stock["n0"] = [core.found(40), core.found(1000)]
+        core.inventory["n0"] = [core.found(40), core.found(1000)]
         fail(core.open(), 45)
         past = core.state.past
         codes.append(core.ending[0])

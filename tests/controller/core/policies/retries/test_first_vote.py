@@ -29,7 +29,7 @@ def complete_vote(core):
 
 
 def time_out(core, error="TimeoutError"):
-    core.fault(core.seats[1], error=error)
+    core.fault(core.assigned[1], error=error)
     core.settle()
 
 
@@ -38,9 +38,9 @@ def use_missing_answer(core):
 
 
 def exit_with_error(core):
-    slot = core.seats[1]
+    slot = core.assigned[1]
     core.gone(slot, 1)
-    core.gate(core.seats[0])
+    core.reach_barrier(core.assigned[0])
     core.respawn(slot)
     core.settle()
 
@@ -126,7 +126,7 @@ def test_a_killed_rank_stays_the_root_cause():
     for _ in range(2):
         wait(core)
         core.gone("n0/1")
-        core.gate("n0/0")
+        core.reach_barrier("n0/0")
         core.respawn("n0/1")
         core.settle()
     assert core.logged("recovered") == [Mentions("SIGKILL")] * 2

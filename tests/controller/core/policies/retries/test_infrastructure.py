@@ -55,7 +55,7 @@ class Cluster(CoreHarness):
     @property
     def world(self):
         """The agents that have ranks, in the order of those."""
-        return [slot.partition("/")[0] for slot in self.seats[::2]]
+        return [slot.partition("/")[0] for slot in self.assigned[::2]]
 
     def fail_round(self, reports):
         """Fail the round with a fault for each agent in `reports`, and enter the next one."""
@@ -169,7 +169,7 @@ def test_an_outage_that_ends_while_a_node_sits_out_does_not_cost_that_node(fault
     core = Cluster()
     for agent in ("n0", "n0", "n0") if fault is STALE else ("n0", "n1", "n2"):
         core.fail_round({agent: fault})
-    core.report(core.seats[0], step=2 * STEP)
+    core.report(core.assigned[0], step=2 * STEP)
     assert ("n0" in core.world, excluded(core)) == (False, set())
     core.fail_while(bad_path(core, "n5", ["sender itself"]))
     assert (core.phase, "n0" in core.world) == (JobPhase.RUNNING, True)
@@ -266,7 +266,7 @@ def test_an_outage_of_another_component_does_not_clear_the_node_that_sits_out(fa
     core.fail_while(on_node(core, "n3", OOM))
     assert len(core.logged("sit_out")) == 1
     core.fail_while(outage(core, fault, 2 * ROUND_S))
-    core.report(core.seats[0], step=2 * STEP)
+    core.report(core.assigned[0], step=2 * STEP)
     assert core.phase is JobPhase.RUNNING
     assert "n3" not in core.world
     assert not can_replace(core.state, core.state.roster.slots_on("host5"), Reason.STRAGGLER)
@@ -328,7 +328,7 @@ def test_the_requeue_avoids_no_node_for_a_failure_that_has_followed_its_ranks(fa
 def test_a_failure_also_follows_its_ranks_if_their_deaths_move_them():
     core = Cluster()
     while core.phase is JobPhase.RUNNING:
-        slot = core.seats[0]
+        slot = core.assigned[0]
         core.now += ROUND_S
         core.gone(slot, -6, error=NETWORK["message"], peer_error=True)
         core.respawn(slot)
@@ -522,11 +522,11 @@ def test_the_node_of_rank_0_is_avoided_for_a_file_only_after_a_wait_or_a_requeue
 def wait_in_one_collective(core, *, reporters, in_collective, is_stuck=None):
     """Let all ranks hang. The rank of `is_stuck` does not answer the interrupt."""
     core.now += 600
-    operation = Operation("all_reduce", "0", "default", 9, ((0, len(core.seats) - 1, 1),))
+    operation = Operation("all_reduce", "0", "default", 9, ((0, len(core.assigned) - 1, 1),))
     core.locate = lambda: None
     for agent in reporters:
         core.fault(f"{agent}/0", FaultKind.SOFT_HANG, in_collective=in_collective, stale_s=600)
-    CoreHarness.locate(core, dict.fromkeys(range(len(core.seats)), Position("train.py:9", begun=(operation,))))
+    CoreHarness.locate(core, dict.fromkeys(range(len(core.assigned)), Position("train.py:9", begun=(operation,))))
     if is_stuck is not None:
         core.gone(f"{is_stuck}/0", killed_by="it does not answer")
         core.respawn(f"{is_stuck}/0")
@@ -565,7 +565,7 @@ def test_a_timeout_in_deepep_points_to_the_network_only_if_all_ranks_wait(place,
     while core.phase is JobPhase.RUNNING:
         for agent in core.world[core.index % 2 :: 4]:
             core.fault(f"{agent}/0", message="DeepEP error: CPU recv timeout", peer_error=True, place="moe.py:7")
-        core.locate(dict.fromkeys(range(len(core.seats)), Position(place)))
+        core.locate(dict.fromkeys(range(len(core.assigned)), Position(place)))
         core.settle()
     assert core.ending[0] == code
 
@@ -576,7 +576,7 @@ def test_the_wait_continues_across_a_failover():
         core.fail_round(dict.fromkeys(core.world, NETWORK))
     for agent in core.world:
         core.fault(f"{agent}/0", **NETWORK)
-    core.gate(*core.seats)
+    core.reach_barrier(*core.assigned)
     core.renew()
     due_s = core.job.deadline() - core.now
     age_s = core.now
@@ -595,7 +595,7 @@ def test_a_stop_does_not_wait_for_the_next_restart():
         core.fail_round(dict.fromkeys(core.world, NETWORK))
     for agent in core.world:
         core.fault(f"{agent}/0", **NETWORK)
-    core.gate(*core.seats)
+    core.reach_barrier(*core.assigned)
     core.renew()
     assert waiting_for(core.state, awaits_first_step=False) == Mentions("the network", "outage")
     core.stop(ExitCode.REQUEUE, "the time limit")
@@ -658,7 +658,7 @@ def test_one_failure_of_another_component_after_an_outage_ends_nothing():
 def test_the_victims_of_a_rank_that_returns_early_do_not_blame_the_network():
     core = Cluster()
     while core.phase is JobPhase.RUNNING:
-        core.returns(core.seats[-1])
+        core.returns(core.assigned[-1])
         core.fail_round(dict.fromkeys(core.world, CLOSED))
     assert (core.logged("outage"), core.logged("sit_out"), core.logged("bad_node")) == ([], [], [])
 

@@ -60,7 +60,7 @@ def test_only_a_parts_first_restart_is_free():
 def test_a_job_that_allows_no_restart_ends():
     core = CoreHarness((2,), Settings(num_in_job_restarts=0, num_job_retries_on_failure=0)).form()
     fail_part(core)
-    core.gate(*core.seats)
+    core.reach_barrier(*core.assigned)
     assert core.state.code == ExitCode.BUDGET_SPENT
 
 
@@ -94,7 +94,7 @@ def test_a_deadlock_stays_a_fault_if_a_device_then_does_not_answer():
     deadlock(core)
     core.fault("n0/1", FaultKind.HEALTH_CHECK, error=DEVICE_FAULT)
     core.gone("n0/1")
-    core.gate("n0/0")
+    core.reach_barrier("n0/0")
     assert core.state.budget.rank_faults == 1
     assert not core.logged("switched_off")
 

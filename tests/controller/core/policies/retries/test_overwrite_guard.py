@@ -44,7 +44,7 @@ def test_a_user_who_has_asked_for_restarts_gets_a_warning():
 @pytest.mark.parametrize(("min_agents", "may_overwrite"), [(1, True), (2, False)])
 def test_an_elastic_range_of_nodes_asks_for_restarts(min_agents, may_overwrite):
     core = joined((1, 1), min_agents)
-    core.enter(*core.seats)
+    core.enter(*core.assigned)
     core.do(ResumeEvidence(0, "last.pt"))
     core.wait()
     assert core.order("n1").may_overwrite == may_overwrite

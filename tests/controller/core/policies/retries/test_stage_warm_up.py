@@ -57,7 +57,7 @@ def test_a_failure_in_the_pass_gets_a_free_restart_without_it(fail, limits):
     assert core.logged("switched_off") == [Mentions("warm-up", "its pass has failed", "--warm-up-stages")]
     assert core.state.budget.restarts == core.state.budget.rank_faults == 0
     assert failed.faults.attribute().cause.fault.of_job
-    assert core.seats == ["n0/0", "n1/0"]
+    assert core.assigned == ["n0/0", "n1/0"]
 
 
 @pytest.mark.parametrize(
@@ -80,7 +80,7 @@ def test_a_broken_device_keeps_its_effect():
     core.fault("n1/0", FaultKind.HEALTH_CHECK, error=DEVICE_FAULT)
     core.gone("n1/0")
     core.checked("n1")
-    core.gate("n0/0")
+    core.reach_barrier("n0/0")
     assert core.state.budget.rank_faults == 1
     assert not core.logged("switched_off")
 

@@ -138,6 +138,6 @@ def test_a_script_that_may_save_without_a_report_is_always_requeued(save):
     core = attempt(TWO_BEFORE, trainer_save_dir=None).form()
     core.state.settings = replace(core.state.settings, save=save)
     core.do(LIMIT)
-    for slot in core.seats:
+    for slot in core.assigned:
         core.passed(slot, 50)
     assert (end_stop(core), core.state.past.unstored_stops) == (75, 2)

@@ -29,9 +29,9 @@ def questions(core):
 
 
 def stop_ranks(core):
-    for slot in core.seats:
+    for slot in core.assigned:
         core.passed(slot, 4)
-    core.returns(*core.seats, left=True)
+    core.returns(*core.assigned, left=True)
     for slot in core.states:
         core.gone(slot, 0)
 

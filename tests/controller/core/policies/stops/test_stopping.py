@@ -30,13 +30,13 @@ def held(*passed: int, spares: int = 0) -> CoreHarness:
     core = CoreHarness((1,) * (size + spares), msgspec.structs.replace(SETTINGS, active_world_size=active)).form()
     core.stop()
     for rank, step in enumerate(passed):
-        core.passed(core.seats[rank], step)
+        core.passed(core.assigned[rank], step)
     return core
 
 
 def leave(core: CoreHarness) -> None:
     """Let all ranks return and continue with the rest of the script."""
-    core.returns(*core.seats)
+    core.returns(*core.assigned)
     for slot in core.states:
         core.report(slot, phase=SlotPhase.OUTSIDE, functions=1)
 
@@ -48,7 +48,7 @@ def test_answers_in_any_order_give_the_step_after_the_furthest(order: tuple[int,
     for rank in order:
         assert core.logged("stop_step") == []
         assert core.order("n0").stop_step == -1
-        core.passed(core.seats[rank], (7, 9, 8)[rank])
+        core.passed(core.assigned[rank], (7, 9, 8)[rank])
     assert [core.order(agent).stop_step for agent in core.nodes] == [10, 10, 10]
     assert core.phase is JobPhase.RUNNING
 
@@ -98,7 +98,7 @@ def test_a_trainer_that_fails_afterwards_does_not_change_the_code() -> None:
 @pytest.mark.parametrize("answers", [(), (5,), (5, 5), (5, 5, 5)])
 def test_a_rank_that_dies_meanwhile_ends_the_job_at_once(answers: tuple[int, ...]) -> None:
     core = held(*answers, spares=1)
-    core.gone(core.seats[2])
+    core.gone(core.assigned[2])
     assert core.ending == (143, "SIGTERM")
     assert core.order("n0").phase is Phase.END
 
@@ -106,8 +106,8 @@ def test_a_rank_that_dies_meanwhile_ends_the_job_at_once(answers: tuple[int, ...
 @pytest.mark.parametrize("returned", [0, 1])
 def test_a_fault_meanwhile_ends_the_job_at_once(returned: int) -> None:
     core = held(5, 5, 5)
-    core.returns(*core.seats[:returned])
-    core.fault(core.seats[2], FaultKind.EXCEPTION)
+    core.returns(*core.assigned[:returned])
+    core.fault(core.assigned[2], FaultKind.EXCEPTION)
     assert core.ending == (143, "SIGTERM")
 
 
@@ -120,7 +120,7 @@ def test_a_lost_agent_meanwhile_ends_the_job_at_once() -> None:
 def test_a_spare_that_dies_meanwhile_is_not_replaced() -> None:
     core = CoreHarness((1, 1, 1, 1), msgspec.structs.replace(SETTINGS, active_world_size=3, respawn=True)).form()
     core.stop()
-    reserve = next(slot for slot in core.states if slot not in core.seats)
+    reserve = next(slot for slot in core.states if slot not in core.assigned)
     core.gone(reserve)
     assert core.phase is JobPhase.RUNNING
     assert all(not core.order(agent).generations for agent in core.nodes)
@@ -145,7 +145,7 @@ def test_cancelling_a_preempted_job_prevents_the_requeue() -> None:
     core.stop(75, "SIGTERM to agent n0")
     core.stop(143, "SIGTERM to the controller")
     core.stop(75, "SIGTERM to agent n1")
-    for slot in core.seats:
+    for slot in core.assigned:
         core.passed(slot, 4)
     leave(core)
     for slot in core.states:
@@ -172,7 +172,7 @@ def test_a_request_that_an_agent_resends_after_a_failover_is_not_a_second_one() 
 @pytest.mark.parametrize("answers", [(), (5,), (5, 5, 5)])
 def test_when_the_grace_has_passed_the_job_ends(answers: tuple[int, ...]) -> None:
     core = held(*answers)
-    core.returns(*core.seats[: len(answers) // 2])
+    core.returns(*core.assigned[: len(answers) // 2])
     began = core.now
     core.wait()
     assert core.now - began == pytest.approx(LEAD_S, abs=0.01)
@@ -209,7 +209,7 @@ def test_no_further_function_is_begun() -> None:
     leave(core)
     for slot in core.states:
         assert core.phase is JobPhase.RELEASED
-        core.gate(slot)
+        core.reach_barrier(slot)
     assert core.ending == (143, "SIGTERM")
 
 
@@ -221,7 +221,7 @@ def test_a_stop_survives_a_failover(answers: tuple[int, ...]) -> None:
     core.attach()
     assert core.phase is JobPhase.RUNNING
     assert all(core.order(agent).hold for agent in core.nodes)
-    for slot in core.seats[len(answers) :]:
+    for slot in core.assigned[len(answers) :]:
         core.passed(slot, 4)
     assert core.order("n2").stop_step == (6 if answers else 5)
     began = core.now
@@ -291,7 +291,7 @@ def test_agents_that_are_reconnecting_take_part_in_an_orderly_stop() -> None:
     core.do(StopAsked(143, "SIGTERM to agent n0", "n0"))
     for agent in ("n1", "n2"):
         core.do(Attached(core.hello(agent)), 6.0)
-    for slot in core.seats:
+    for slot in core.assigned:
         core.passed(slot, 4)
     assert core.order("n2").stop_step == 5
 
@@ -299,7 +299,7 @@ def test_agents_that_are_reconnecting_take_part_in_an_orderly_stop() -> None:
 def test_a_request_before_all_have_entered_ends_at_once() -> None:
     core = CoreHarness((1, 1), SETTINGS)
     core.attach()
-    core.gate(*core.states)
+    core.reach_barrier(*core.states)
     core.enter("n0/0")
     assert core.phase is JobPhase.RUNNING
     core.stop()
@@ -316,9 +316,9 @@ def test_a_request_in_another_phase_ends_at_once(phase: JobPhase) -> None:
             core.fault("n0/0")
         case JobPhase.PLANNING:
             core.gone("n0/0")
-            core.gate("n1/0")
+            core.reach_barrier("n1/0")
         case JobPhase.RELEASED:
-            core.returns(*core.seats)
+            core.returns(*core.assigned)
         case _:
             core.attach()
     assert core.phase is phase
@@ -357,7 +357,7 @@ def saving(settings: Settings = SETTINGS) -> SavingHarness:
     core = SavingHarness((1, 1), msgspec.structs.replace(settings, save="/save")).open()
     core.published(10)
     core.stop(75, "SIGUSR1")
-    for slot in core.seats:
+    for slot in core.assigned:
         core.passed(slot, -1)
     return core
 
@@ -415,7 +415,7 @@ def test_ranks_that_return_before_the_stop_step_are_not_said_to_have_missed_it(s
     core = SavingHarness((1, 1), msgspec.structs.replace(SETTINGS, save="/save")).open()
     core.published(saved)
     core.stop(75, "SIGUSR1")
-    for slot in core.seats:
+    for slot in core.assigned:
         core.passed(slot, 12)
     leave(core)
     for slot in core.states:
@@ -430,7 +430,7 @@ def test_ranks_that_return_before_the_stop_step_are_not_said_to_have_missed_it(s
 def test_a_stop_that_moves_to_a_later_step_warns_only_of_lost_steps(reached: int, level: str) -> None:
     core = SavingHarness((1, 1), msgspec.structs.replace(SETTINGS, save="/save")).open()
     core.stop(75, "SIGUSR1")
-    for slot in core.seats:
+    for slot in core.assigned:
         core.passed(slot, 9)
     core.published(12)
     for slot in core.states:
@@ -442,10 +442,10 @@ def test_a_stop_that_moves_to_a_later_step_warns_only_of_lost_steps(reached: int
 def test_a_stop_during_a_failover_lets_ranks_save_whose_entry_the_journal_lacks() -> None:
     core = CoreHarness((1,), SETTINGS)
     core.attach()
-    core.gate(*core.states)
+    core.reach_barrier(*core.states)
     core.do(Opened("job", 1, 2, 1, SETTINGS))
     core.stop()
     core.attach()
-    core.enter(*core.seats)
+    core.enter(*core.assigned)
     core.passed("n0/0", 7)
     assert (core.phase, core.order("n0").stop_step) == (JobPhase.RUNNING, 8)

@@ -13,7 +13,7 @@ def start(**settings):
 
 
 def offer(job, *slots, **fields):
-    for slot in slots or job.seats:
+    for slot in slots or job.assigned:
         job.report(slot, rescue=RescueOffer(job.index, **fields))
 
 

@@ -139,11 +139,11 @@ def test_a_state_in_doubt_is_not_carried():
 def test_a_staged_rescue_always_pays_unless_a_health_check_fails(is_healthy):
     job = measured(500)
     job.fault("n1/0")
-    for slot in job.seats:
+    for slot in job.assigned:
         job.report(slot, rescue=RescueOffer(0, 101, staging_bytes=1))
     assert job.order("n0").rescue.stages
     job.shards(101, SaveEvent.PROGRESS, staged=SERVED)
-    job.gate("n0/0")
+    job.reach_barrier("n0/0")
     if not is_healthy:
         job.fault("n1/0", FaultKind.HEALTH_CHECK)
     kill(job) if not is_healthy else job.settle()
@@ -164,8 +164,8 @@ def test_the_agents_end_only_after_the_write_or_the_time_to_stop(is_written):
 def test_a_job_whose_resumed_step_is_never_written_does_not_succeed():
     job = staged()
     job.restart()
-    job.returns(*job.seats)
-    for slot in job.seats:
+    job.returns(*job.assigned)
+    for slot in job.assigned:
         job.gone(slot, 0)
     assert job.phase is JobPhase.RELEASED
     report(job, SaveEvent.FAILED, [1], failure=ShardFailure.GIVEN_UP)
@@ -210,7 +210,7 @@ def test_a_local_checkpoint_that_was_only_restored_from_memory_is_not_stored(is_
     job.shards(150, SaveEvent.PROGRESS, LOCAL, staged=SERVED)
     job.restart()
     assert source(job) == (150, "memory")
-    job.enter(*job.seats)
+    job.enter(*job.assigned)
     job.fault("n1/0")
     event = SaveEvent.WRITTEN if is_written else SaveEvent.FAILED
     for rank in (0, 1):
@@ -286,7 +286,7 @@ def test_a_quarantine_falls_back_to_another_carried_write():
 
 def test_a_rollback_continues_from_memory_instead_of_the_abandoned_branch():
     job = SavingHarness((1, 1), replace(BOTH, ckpt_step=100))
-    job.stock["n0"] = [job.found(100), job.found(200)]
+    job.inventory["n0"] = [job.found(100), job.found(200)]
     report(job.open(), SaveEvent.PROGRESS, staged=SERVED)
     job.restart()
     assert source(job) == (150, "memory")
@@ -300,16 +300,16 @@ def test_a_spare_on_another_node_reads_the_memory_and_else_waits_for_the_files()
     report(job, SaveEvent.PROGRESS, staged=SERVED)
     job.gone("n1/0")
     job.settle()
-    assert (job.seats, source(job)) == (["n0/0", "n2/0"], (150, "memory"))
+    assert (job.assigned, source(job)) == (["n0/0", "n2/0"], (150, "memory"))
     assert [holder.address for holder in job.resume("n2").stagers] == ["tcp://n0", "tcp://n1"]
     assert job.orders("n1").table.staged == ((1, "writer"),)
-    job.enter(*job.seats)
+    job.enter(*job.assigned)
     job.fault("n2/0", error="RestoreError")
     job.settle()
     assert (job.state.saves.failed_restores, job.state.saves.failed_remote_restores) == (0, 1)
     assert (job.phase, job.order("n1").carried) == (JobPhase.PLANNING, (job.save(150, 0),))
     report(job, SaveEvent.WRITTEN)
-    assert (job.seats, source(job)) == (["n0/0", "n2/0"], (150, "files"))
+    assert (job.assigned, source(job)) == (["n0/0", "n2/0"], (150, "files"))
 
 
 def test_a_write_is_carried_although_the_writer_of_a_dead_rank_has_yet_to_confirm_its_shard():
@@ -415,7 +415,7 @@ def test_a_spare_on_another_node_reads_written_buffers_unless_their_node_is_lost
     if is_node_lost:
         job.silent("n1")
     job.settle()
-    assert (job.seats, source(job)) == (["n0/0", "n2/0"], (150, "files" if is_node_lost else "memory"))
+    assert (job.assigned, source(job)) == (["n0/0", "n2/0"], (150, "files" if is_node_lost else "memory"))
     if not is_node_lost:
         assert job.resume("n2").prefetch.ranks == (1,)
         assert (job.order("n1").held, job.orders("n1").table.staged) == (job.save(150, 0), ((1, "writer"),))

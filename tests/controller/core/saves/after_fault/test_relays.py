@@ -39,7 +39,7 @@ def lose_writer(job):
 
 
 def close_round(job):
-    job.gate("n0/0")
+    job.reach_barrier("n0/0")
     job.respawn("n1/0")
 
 
@@ -72,7 +72,7 @@ def test_a_standby_that_each_tier_lacks_a_shard_of_reaches_save(events):
 
 def test_a_carried_write_is_relayed_from_a_shard_that_was_written_after_the_local_failure():
     job = start()
-    job.gate("n0/0")
+    job.reach_barrier("n0/0")
     assert job.phase is JobPhase.PLANNING
     for event in (fail_other_local_tier, write_locally, lose_writer):
         event(job)

@@ -107,7 +107,7 @@ def test_a_rescue_is_deleted_if_a_device_fails_its_health_check_afterwards():
     job.written(7, LOCAL)
     job.checked("n2", HealthFinding(Problem.BROKEN_GPU, "GPU 0 had Xid 48", 0))
     job.gone("n2/0", 1)
-    job.gate("n0/0", "n1/0")
+    job.reach_barrier("n0/0", "n1/0")
     assert (job.pruned("n0", LOCAL), job.resumed) == ([7], None)
 
 
@@ -194,5 +194,5 @@ def test_a_fault_during_a_stop_ends_the_job_only_after_the_rescue(stop_first):
     offer(job, step=7)
     assert (job.phase, job.order("n0").rescue.tiers) == (JobPhase.ABORTING, (LOCAL, DURABLE))
     job.published(7)
-    job.gate(*job.seats)
+    job.reach_barrier(*job.assigned)
     assert (job.phase, job.state.code) == (JobPhase.STOPPING, 143)

@@ -127,8 +127,8 @@ def test_a_fetched_shard_without_a_digest_is_no_other_version():
 def test_a_later_job_accepts_both_versions_of_a_shard_that_was_written_again():
     job = SavingHarness((1, 1))
     shard = partial(job.found, 7, event=SaveEvent.WRITTEN, tier=LOCAL)
-    job.stock["n0"] = [shard(rank=0, node="host0", digest=b"old")]
-    job.stock["n1"] = [shard(rank=rank, node="host1", digest=b"new") for rank in (0, 1)]
+    job.inventory["n0"] = [shard(rank=0, node="host0", digest=b"old")]
+    job.inventory["n1"] = [shard(rank=rank, node="host1", digest=b"new") for rank in (0, 1)]
     job.open()
     assert (job.resumed, job.pruned("n1", LOCAL)) == ((7, "local"), [])
 

@@ -28,12 +28,12 @@ def test_the_step_is_written_to_the_durable_tier():
 def test_without_a_durable_tier_the_lost_shard_is_replaced(finds_old_shard):
     job, old = replaced(save=None)
     assert (order_of(job).tiers, order_of(job).stand_ins, order_of(job).fills_gaps) == ((LOCAL,), ((1, 0),), True)
-    job.stock["n1"] = [old] * (finds_old_shard != "never")
+    job.inventory["n1"] = [old] * (finds_old_shard != "never")
     if finds_old_shard != "after":
-        job.take_stock("n1")
+        job.report_inventory("n1")
     job.report_saves("n0", job.save_report(old.save, SaveEvent.WRITTEN, LOCAL, 1, "host0", digest=b"new"))
     if finds_old_shard == "after":
-        job.take_stock("n1")
+        job.report_inventory("n1")
     local = job.state.saves.records[old.save].local
     assert (local.holders[1], local.digests[1]) == (["host0"], b"new")
     assert job.pruned("n1", LOCAL) == [7] * (finds_old_shard != "never")

@@ -186,7 +186,7 @@ def test_the_job_ends_only_when_it_has_reached_save_however_slow_that_is(reason)
         job.checked("n1", XID)
     begin(job, 101)
     report(job, 101, SaveEvent.PROGRESS, nbytes=1, total_bytes=40, write_s=1.0)
-    job.gate(*job.seats)
+    job.reach_barrier(*job.assigned)
     assert job.order("n0").phase is Phase.ABORT
     report(job, 101, SaveEvent.WRITTEN)
     assert (job.order("n0").phase, len(job.logged("checkpoint"))) == (Phase.END, 2)
@@ -197,13 +197,13 @@ def test_a_stop_that_runs_out_of_time_writes_it_unless_the_last_step_is_stored(p
     job = start()
     job.do(StandbyCost(0, 0.1, 1.0))
     job.stop()
-    for slot in job.seats:
+    for slot in job.assigned:
         job.passed(slot, passed)
     job.wait()
     assert (job.phase, job.now < job.state.stop.until) == (phase, True)
     if phase is JobPhase.ABORTING:
         begin(job, 140)
-        job.gate(*job.seats)
+        job.reach_barrier(*job.assigned)
         report(job, 140, SaveEvent.WRITTEN)
         assert (job.phase, len(job.logged("checkpoint"))) == (JobPhase.STOPPING, 2)
 
@@ -252,7 +252,7 @@ def fail_local_write(job):
 @pytest.mark.parametrize("situation", ["a failed process", "a failed GPU"])
 def test_a_frameworks_restart_carries_the_local_write_and_replicates_it(situation):
     job = writing_to_both_tiers(situation)
-    job.gate(*job.seats)
+    job.reach_barrier(*job.assigned)
     assert (job.phase, job.resumed, job.resume().writing) == (JobPhase.RUNNING, (110, "local"), LOCAL)
     assert job.logged("write_wait") == []
 
@@ -266,7 +266,7 @@ def test_a_frameworks_restart_waits_for_save_if_the_local_tier_is_not_enough(sit
     job = writing_to_both_tiers(situation)
     if situation == "a failed local write":
         fail_local_write(job)
-    job.gate(*job.seats)
+    job.reach_barrier(*job.assigned)
     if situation != "a failed local write":
         report_local(job, SaveEvent.WRITTEN)
     assert job.phase is JobPhase.ABORTING
@@ -277,7 +277,7 @@ def test_a_frameworks_restart_waits_for_save_if_the_local_tier_is_not_enough(sit
 def replacing_a_process():
     """Return a job that carries the local write of step 110, and waits for a new process."""
     job = writing_to_both_tiers("only a new process")
-    job.gate("n0/0")
+    job.reach_barrier("n0/0")
     job.gone("n1/0")
     assert (job.phase, len(job.order("n0").carried)) == (JobPhase.PLANNING, 1)
     return job
@@ -336,7 +336,7 @@ def test_a_stop_does_not_wait_for_a_shard_that_went_with_a_replaced_agent():
     job.fault("n1/0")
     begin(job, 110)
     job.stop()
-    job.gate("n0/0", "n1/0")
+    job.reach_barrier("n0/0", "n1/0")
     assert job.logged("write_wait")
     job.link_lost("n1")
     job.processes["n1"] += 100

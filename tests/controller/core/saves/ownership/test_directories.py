@@ -36,8 +36,8 @@ def test_an_unwritable_local_tier_warns_for_one_node_and_fails_for_all() -> None
         for agent in nodes:
             bad(core, agent, LOCAL)
         for agent in ("n0", "n1"):
-            core.take_stock(agent)
-        core.gate(*core.states)
+            core.report_inventory(agent)
+        core.reach_barrier(*core.states)
         assert len(core.logged("unwritable")) == len(nodes)
         assert "non_persistent_local_ckpt_dir on node host1: cannot make /x" in core.logged("unwritable")[-1]
         assert (core.phase is JobPhase.STOPPING) is ends

@@ -30,7 +30,7 @@ def test_a_spare_node_whose_local_directory_is_in_use_is_left_out():
     assert core.phase is JobPhase.RUNNING
     core.gone("n1/0")
     core.settle()
-    assert core.seats == ["n0/0"]
+    assert core.assigned == ["n0/0"]
 
 
 def test_a_conflict_at_the_very_end_is_not_reported_as_success():

@@ -14,8 +14,8 @@ def started_with(problem, agents=("n1",)):
     core.attach()
     for agent in agents:
         core.do(DirectoriesUnwritable(AgentName(agent), (problem,)))
-    core.take_stock("n0")
-    core.gate(*core.states)
+    core.report_inventory("n0")
+    core.reach_barrier(*core.states)
     return core
 
 
@@ -23,7 +23,7 @@ def test_the_job_starts_once_the_outage_has_passed():
     core = started_with(UnusableDirectory(DURABLE, "503", is_outage=True))
     assert core.phase is JobPhase.FORMING
     assert core.logged("unwritable") == ["save on node host1: 503; waiting for the storage"]
-    core.take_stock("n1")
+    core.report_inventory("n1")
     assert core.state.round.assignments
 
 
@@ -39,7 +39,7 @@ def test_a_lasting_outage_on_one_node_requeues_the_job():
 
 def test_an_outage_of_all_local_disks_does_not_end_a_job_with_a_durable_tier():
     core = started_with(UnusableDirectory(LOCAL, "Input/output error", is_outage=True), ("n0", "n1"))
-    core.take_stock("n1")
+    core.report_inventory("n1")
     assert core.state.round.assignments
 
 
@@ -52,8 +52,8 @@ def test_the_start_outlasts_the_wait_for_an_unreadable_checkpoint():
     core.attach()
     problem = UnusableDirectory(DURABLE, "step 3 cannot be read", is_unreadable=True, has_older=True)
     core.do(DirectoriesUnwritable(AgentName("n0"), (problem,)))
-    core.gate(*core.states)
+    core.reach_barrier(*core.states)
     assert core.state.timers[Timer.FORMING] > core.now + core.state.settings.forming_timeout
-    core.take_stock("n0")
-    core.take_stock("n1")
+    core.report_inventory("n0")
+    core.report_inventory("n1")
     assert core.state.round.assignments

@@ -83,5 +83,5 @@ def test_a_stalled_save_is_a_problem_until_it_ends():
 def test_a_hang_in_the_wait_names_the_save(section):
     core = running()
     core.do(FrameworkSave(20, 0, "/lustre/run"))
-    core.fault(core.seats[0], FaultKind.SOFT_HANG, timeout=ExpiredTimeout("rank_section_timeouts", section))
+    core.fault(core.assigned[0], FaultKind.SOFT_HANG, timeout=ExpiredTimeout("rank_section_timeouts", section))
     assert ("save of step 20 to /lustre/run" in core.logged("fault")[0]) is (section == "checkpointing")

@@ -13,7 +13,7 @@ from ..chains import Element
 
 def following(record, element, arguments, saves):
     core = Element(element, record, arguments, most_recent_k=1)
-    core.stock["n0"] = [core.found(save.step, save.attempt_id) for save in saves]
+    core.inventory["n0"] = [core.found(save.step, save.attempt_id) for save in saves]
     return core.open()
 
 
@@ -51,7 +51,7 @@ def test_a_job_without_save_keeps_the_local_checkpoint():
     save = SaveId(4, killed.state.attempt_id, 0)
     core = Element("80_2%1", killed.record, "--lr 2", **knobs)
     for rank, (agent, node) in enumerate(core.nodes.items()):
-        core.stock[agent] = [killed.save_report(save, SaveEvent.WRITTEN, Tier.LOCAL, rank, node)]
+        core.inventory[agent] = [killed.save_report(save, SaveEvent.WRITTEN, Tier.LOCAL, rank, node)]
     assert core.open().warnings == [Mentions("step 4 is exempt")]
     for step in (6, 8, 10):
         core.written(step, Tier.LOCAL)

@@ -65,7 +65,7 @@ def test_a_restart_after_the_jobs_own_last_step_is_not_refused(trained):
 
 def test_only_the_last_function_that_has_checkpoints_is_refused(trained):
     core = Element("", trained, "--fold 1")
-    core.stock["n0"] = [
+    core.inventory["n0"] = [
         core.found(step, trained.attempt_ids[-1], function=index) for index, step in enumerate((20, 30))
     ]
     assert core.open().order("n0").other_options == ()

@@ -28,7 +28,7 @@ def test_a_function_uses_the_previous_ones_checkpoint_until_it_has_its_own(mark)
 @pytest.mark.parametrize("continues", [True, False])
 def test_a_function_without_checkpoints_resumes_from_the_one_that_has_continued_it(continues):
     core = OperatedHarness(TrainingRecord(77, "/old", function_homes=(FunctionHome(1, "", 0, continues),)))
-    core.stock["n0"] = [core.found(90, function=1)]
+    core.inventory["n0"] = [core.found(90, function=1)]
     core.open()
     assert core.resumed == ((90, "durable") if continues else None)
     core.next_function()

@@ -17,7 +17,7 @@ def shard(core, step, rank=0, **rest):
 
 def test_the_job_stops_names_what_is_missing_and_deletes_nothing():
     core = SavingHarness((1, 1))
-    core.stock["n0"] = [shard(core, 25), shard(core, 30)]
+    core.inventory["n0"] = [shard(core, 25), shard(core, 30)]
     core.arrive()
     code, reason = core.ending
     assert code == 95
@@ -39,7 +39,7 @@ def test_a_running_job_stops_if_a_lost_node_had_shards_of_its_only_checkpoints()
 
 def test_a_first_checkpoint_that_was_never_finished_blocks_nothing():
     core = SavingHarness((1, 1))
-    core.stock["n0"] = [shard(core, 5, unconfirmed=True), shard(core, 10, unconfirmed=True)]
+    core.inventory["n0"] = [shard(core, 5, unconfirmed=True), shard(core, 10, unconfirmed=True)]
     assert core.open().resumed is None
     assert core.logged("save_lost") == []
     assert "step 10 of the local tier was never finished" in core.logged("save_unfinished")[0]
@@ -50,7 +50,7 @@ def test_a_first_checkpoint_that_was_never_finished_blocks_nothing():
 
 def test_an_unfinished_first_checkpoint_of_a_second_function_blocks_nothing():
     core = SavingHarness((1, 1))
-    core.stock = {"n0": [shard(core, 30), shard(core, 35, function=1)], "n1": [shard(core, 30, rank=1)]}
+    core.inventory = {"n0": [shard(core, 30), shard(core, 35, function=1)], "n1": [shard(core, 30, rank=1)]}
     assert core.open().resumed == (30, "local")
     core.next_function()
     assert (core.phase, core.resumed) == (JobPhase.RUNNING, None)
@@ -75,7 +75,7 @@ def assert_deletion_is_logged(core):
 
 def test_the_job_falls_back_to_an_older_complete_checkpoint():
     core = SavingHarness((1, 1))
-    core.stock["n0"] = [core.found(20), shard(core, 30)]
+    core.inventory["n0"] = [core.found(20), shard(core, 30)]
     assert core.open().resumed == (20, "durable")
     assert "falling back to step 20" in core.logged("save_lost")[0]
     assert_deletion_is_logged(core)
@@ -83,12 +83,12 @@ def test_the_job_falls_back_to_an_older_complete_checkpoint():
 
 def test_the_user_may_start_over():
     core = SavingHarness((1, 1), START_OVER)
-    core.stock["n0"] = [shard(core, 30)]
+    core.inventory["n0"] = [shard(core, 30)]
     assert core.open().resumed is None
     assert_deletion_is_logged(core)
 
 
 def test_start_over_does_not_discard_a_complete_checkpoint():
     core = SavingHarness((1, 1), START_OVER)
-    core.stock = {"n0": [shard(core, 30)], "n1": [shard(core, 30, rank=1)]}
+    core.inventory = {"n0": [shard(core, 30)], "n1": [shard(core, 30, rank=1)]}
     assert core.open().resumed == (30, "local")

@@ -35,7 +35,7 @@ def test_the_round_resumes_from_a_checkpoint_that_is_being_committed(last_report
     assert core.logged("commit_wait") == [Mentions("120 s (barrier_timeout)", "step 200 (round 0)")]
     core.now += 3
     core.report_saves("n0", core.save_report(save, SaveEvent.COMMITTED, DURABLE))
-    core.enter(*core.seats)
+    core.enter(*core.assigned)
     assert core.resumed == (200, "durable")
     (line,) = (each for each in core.commands if isinstance(each, Log) and each.event == "recovered")
     assert line.fields["phases"]["checkpoint_ms"] == pytest.approx(3000, abs=10)
@@ -59,7 +59,7 @@ def test_a_stuck_commit_delays_one_round_until_the_limit(save_timeout, limit):
     since = core.now
     core.wait()
     assert core.now - since == pytest.approx(min(save_timeout, 120))
-    core.enter(*core.seats)
+    core.enter(*core.assigned)
     assert core.resumed == (100, "durable")
     assert f"agent n0 did not commit step 200 (round 0) within {limit}" in core.logged("commit_late")[0]
     core.restart()
@@ -110,14 +110,14 @@ def test_a_process_that_dies_late_in_the_wait_is_still_replaced():
     core.wait()
     assert core.phase is JobPhase.PLANNING
     core.respawn("n0/1")
-    assert (core.phase, len(core.seats)) == (JobPhase.RUNNING, 4)
+    assert (core.phase, len(core.assigned)) == (JobPhase.RUNNING, 4)
 
 
 def restart_agents(core, *agents):
     for number, agent in enumerate(agents):
         core.link_lost(agent)
         core.do(Attached(core.hello(agent, process=ProcessId("boot2", 90 + number, 9))))
-    core.gate(*core.states)
+    core.reach_barrier(*core.states)
 
 
 def test_the_round_waits_for_the_inventory_of_a_restarted_agent_that_had_shards():
@@ -125,8 +125,8 @@ def test_the_round_waits_for_the_inventory_of_a_restarted_agent_that_had_shards(
     save = core.written(100, LOCAL)
     restart_agents(core, "n1")
     assert core.phase is JobPhase.PLANNING
-    core.stock["n1"] = [core.save_report(save, SaveEvent.WRITTEN, LOCAL, rank, "host1") for rank in (2, 3)]
-    core.take_stock("n1")
+    core.inventory["n1"] = [core.save_report(save, SaveEvent.WRITTEN, LOCAL, rank, "host1") for rank in (2, 3)]
+    core.report_inventory("n1")
     assert core.resumed == (100, "local")
 
 
@@ -136,8 +136,8 @@ def test_the_round_waits_for_shards_whose_reports_were_lost_with_their_agent():
     save = core.written(105, LOCAL, [0, 1])
     restart_agents(core, "n1")
     assert core.phase is JobPhase.PLANNING
-    core.stock["n1"] = [core.save_report(save, SaveEvent.WRITTEN, LOCAL, rank, "host1") for rank in (2, 3)]
-    core.take_stock("n1")
+    core.inventory["n1"] = [core.save_report(save, SaveEvent.WRITTEN, LOCAL, rank, "host1") for rank in (2, 3)]
+    core.report_inventory("n1")
     assert core.resumed == (105, "local")
 
 

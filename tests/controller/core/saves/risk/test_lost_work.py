@@ -36,7 +36,7 @@ def losses(core):
 def failed(step, **changes):
     core = training(num_in_job_restarts=0, **changes)
     core.fault("n1/0", step=step)
-    core.gate(*core.states)
+    core.reach_barrier(*core.states)
     for slot in core.states:
         core.gone(slot, 0)
     return core
@@ -44,7 +44,7 @@ def failed(step, **changes):
 
 def following(core, step, *, found=None, **knobs):
     later = OperatedHarness(core.orders("n0").training, **knobs)
-    later.stock["n0"] = [later.found(step, core.state.attempt_id)]
+    later.inventory["n0"] = [later.found(step, core.state.attempt_id)]
     if found is not None:
         later.do(SetbackFound(found))
     return later.open()
@@ -159,7 +159,7 @@ def test_a_lost_node_is_compared_with_the_figure_for_a_node():
     core = training()
     core.fault("n0/0", step=280, peer_error=True)
     core.silent("n1")
-    core.gate("n0/0")
+    core.reach_barrier("n0/0")
     assert (core.index, core.state.risk.setback.stated_steps, losses(core)) == (1, 100, [])
 
 

@@ -96,8 +96,8 @@ def test_the_implied_values_yield_to_all_others(given, script, tier):
 def test_a_job_without_save_is_asked_for_it():
     job = Launched(save=..., save_interval=...)
     job.attach()  # such a job has no checkpoint daemons, and so no inventories
-    job.gate(*job.states)
-    job.enter(*job.seats)
+    job.reach_barrier(*job.states)
+    job.enter(*job.assigned)
     assert job.logged("uncopied") == [Mentions("replication=1", "set save")]
 
 

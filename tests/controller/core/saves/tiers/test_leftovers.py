@@ -21,13 +21,13 @@ class Scanned(Launched):
         self.scan = TrainingScan(77, "/save", "/save", **scan)
         super().__init__()
 
-    def take_stock(self, agent):
+    def report_inventory(self, agent):
         self.do(InventoryReceived(agent, f"tcp://{agent}", self.reports, training=self.scan))
 
 
 def test_one_line_names_the_leftovers_of_all_nodes():
     job = Scanned(leftovers=(Leftover(OTHER, 320 * 10**9, "/other"), Leftover(PRIVATE, 10**9, "/save"))).open()
-    job.take_stock("n0")  # as after a failover
+    job.report_inventory("n0")  # as after a failover
     job.restart("n1/0")
     (line,) = job.logged("leftover_tier")
     assert line == Mentions("320 GB", "host0, host1", "/other")

@@ -47,7 +47,7 @@ def behind(**knobs: object) -> SavingHarness:
 
 def exit_after(core: SavingHarness, step: int) -> None:
     save(core, step)
-    core.returns(*core.seats)
+    core.returns(*core.assigned)
     for slot in core.states:
         core.gone(slot, 0)
 
@@ -55,8 +55,8 @@ def exit_after(core: SavingHarness, step: int) -> None:
 def lose(core: SavingHarness, agent: str) -> int | None:
     """Lose a node, and return the step from which the others resume."""
     core.silent(agent)
-    core.gate(*[slot for slot in core.seats if not slot.startswith(agent)])
-    core.enter(*core.seats)
+    core.reach_barrier(*[slot for slot in core.assigned if not slot.startswith(agent)])
+    core.enter(*core.assigned)
     plan = core.state.round.resumes_from
     return plan and plan.resume.step
 
@@ -69,7 +69,7 @@ def copy_all(core: SavingHarness) -> None:
 def drain(core: SavingHarness, passed: int) -> None:
     """Drain host1, then save step 1. `passed` is -1 if the ranks never call `should_stop`."""
     core.do(OperatorAsked(OperatorRequest("a", Action.DRAIN, "ada", "host1", 143)))
-    for slot in core.seats:
+    for slot in core.assigned:
         core.passed(slot, passed)
     save(core, 1)
 
@@ -105,7 +105,9 @@ def test_replication_uses_the_new_address_of_a_daemon() -> None:
 def test_the_checkpoint_selected_by_ckpt_step_is_replicated() -> None:
     core = SavingHarness((1, 1), msgspec.structs.replace(BOTH, replication=1, ckpt_step=5))
     for rank, (agent, node) in enumerate(core.nodes.items()):
-        core.stock[agent] = [core.found(s, event=SaveEvent.WRITTEN, tier=LOCAL, rank=rank, node=node) for s in (5, 9)]
+        core.inventory[agent] = [
+            core.found(s, event=SaveEvent.WRITTEN, tier=LOCAL, rank=rank, node=node) for s in (5, 9)
+        ]
     assert [order.save.step for order in core.open().orders("n1").replicate] == [5]
 
 
@@ -301,7 +303,7 @@ def test_a_stop_waits_for_replicas_until_its_deadline(passed: int | None) -> Non
     core = job(preempt_time=60.0)
     if passed is not None:
         core.stop()
-        for slot in core.seats:
+        for slot in core.assigned:
             core.passed(slot, passed)
     exit_after(core, 1)
     if passed is None:
@@ -316,8 +318,8 @@ def test_a_stop_waits_for_replicas_even_if_the_script_calls_another_function() -
     core = job()
     core.stop()
     save(core, 1)
-    core.returns(*core.seats)
-    for slot in core.seats:
+    core.returns(*core.assigned)
+    for slot in core.assigned:
         core.report(slot, phase=SlotPhase.AT_BARRIER, functions=1)
     assert core.phase is JobPhase.RELEASED
     copy(core)
@@ -328,7 +330,7 @@ def test_a_stop_waits_for_replicas_even_if_the_script_calls_another_function() -
 def test_a_drain_waits_until_the_last_shard_is_replicated(in_time: bool) -> None:
     core = job()
     drain(core, 0)
-    core.returns(*core.seats, left=True)
+    core.returns(*core.assigned, left=True)
     core.link_lost("n1")
     core.attach("n1")
     assert core.phase is JobPhase.COMPLETING
@@ -366,7 +368,7 @@ def test_steps_lost_with_a_node_are_logged() -> None:
 
 def test_a_partial_checkpoint_found_at_startup_is_logged() -> None:
     core = SavingHarness((1, 1))
-    core.stock["n0"] = [core.found(80), core.found(90, event=SaveEvent.WRITTEN, tier=LOCAL, rank=0, node="host0")]
+    core.inventory["n0"] = [core.found(80), core.found(90, event=SaveEvent.WRITTEN, tier=LOCAL, rank=0, node="host0")]
     assert core.open().logged("save_lost")[0].startswith("step 90 of the local tier is lost")
 
 

@@ -22,7 +22,7 @@ class Tiered(Launched):
         return self
 
     def write_fails(self, step):
-        for rank, slot in enumerate(self.seats):
+        for rank, slot in enumerate(self.assigned):
             agent = slot.split("/")[0]
             failure = self.save_report(self.save(step), SaveEvent.FAILED, LOCAL, rank, self.nodes[agent], why="ENOSPC")
             self.report_saves(agent, failure)
@@ -56,7 +56,7 @@ class Tiered(Launched):
 
     @property
     def room_after(self):
-        return self.order(self.seats[0].split("/")[0]).room_after
+        return self.order(self.assigned[0].split("/")[0]).room_after
 
 
 def test_a_tier_with_room_keeps_two_checkpoints():

@@ -55,7 +55,7 @@ def opened(*, found=None, stored=None, problem="", **settings):
     scan = TrainingScan(77, "/own", "/own", stored, problem=problem)
     for agent in job.nodes:
         job.do(InventoryReceived(agent, f"tcp://{agent}", reports, training=scan))
-    job.gate(*job.states)
+    job.reach_barrier(*job.states)
     return job
 
 
@@ -73,7 +73,7 @@ def test_what_perdures_writer_has_left_in_the_directory_does_not_end_the_job(lef
 
 def test_a_job_that_ckpt_step_has_started_from_one_later_resumes_from_the_frameworks_checkpoint():
     job = opened(found={"is_untracked": True}, ckpt_step=100)
-    job.enter(*job.seats)
+    job.enter(*job.assigned)
     job.do(FrameworkCheckpoint(200, round=0, seconds=1.0))
     job.restart()
     assert (job.phase, job.resumed) == (JobPhase.RUNNING, None)
@@ -83,11 +83,11 @@ def test_save_keeps_only_the_newest_until_the_framework_commits_a_later_whole_on
     job = SavingHarness((1, 1), RANK)
     job.attach()
     job.do(ScriptConfigured(OFFER))
-    job.stock["n0"] = [replace(job.found(100), is_untracked=True)]
+    job.inventory["n0"] = [replace(job.found(100), is_untracked=True)]
     for agent in job.nodes:
-        job.take_stock(agent)
-    job.gate(*job.states)
-    job.enter(*job.seats)
+        job.report_inventory(agent)
+    job.reach_barrier(*job.states)
+    job.enter(*job.assigned)
     job.do(CommandLimits(0, saves_itself=True))
     job.fault("n1/0", step=115)
     write(job, 110)

@@ -32,7 +32,7 @@ def failed(
 ) -> SaveId:
     """Report a failed shard, on one tier after the other."""
     save = core.save(step, round)
-    agent = core.seats[rank].split("/")[0]
+    agent = core.assigned[rank].split("/")[0]
     for tier in tiers:
         node = core.nodes[agent] if tier is LOCAL else ""
         core.report_saves(

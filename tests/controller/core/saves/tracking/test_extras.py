@@ -82,7 +82,7 @@ def test_a_rescue_that_takes_a_local_checkpoint_to_save_is_an_extra_one():
 
 def later_job(most_recent_k, regular, marked):
     job = new_job(most_recent_k=most_recent_k)
-    job.stock["n0"] = [job.found(step, is_extra=step in marked) for step in (*regular, *marked)]
+    job.inventory["n0"] = [job.found(step, is_extra=step in marked) for step in (*regular, *marked)]
     return job.open()
 
 
@@ -107,7 +107,7 @@ def test_an_earlier_extra_is_kept_as_long_as_a_regular_checkpoint():
 
 def test_a_damaged_earlier_extra_prevents_a_start_from_step_0():
     job = new_job()
-    job.stock["n0"] = [job.found(20, event=SaveEvent.BAD, is_extra=True)]
+    job.inventory["n0"] = [job.found(20, event=SaveEvent.BAD, is_extra=True)]
     job.arrive()
     assert job.ending[0] == ExitCode.CHECKPOINTS_SPENT
 

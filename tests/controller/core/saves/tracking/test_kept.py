@@ -13,7 +13,7 @@ from ...harness_with_saves import BOTH, DURABLE, SavingHarness
 
 def job_with(*earlier_steps: int, **settings: object) -> SavingHarness:
     core = SavingHarness((2, 2), msgspec.structs.replace(BOTH, **settings))
-    core.stock["n0"] = [core.found(step) for step in earlier_steps]
+    core.inventory["n0"] = [core.found(step) for step in earlier_steps]
     return core.open()
 
 
@@ -99,7 +99,7 @@ def test_a_discarded_checkpoint_stays_unusable_although_it_is_marked():
 def test_the_commits_take_turns_in_checking_many_marks():
     core = SavingHarness((2, 2), msgspec.structs.replace(BOTH, most_recent_k=1))
     steps = range(1, 2 * MARKS_CHECKED + 1)
-    core.stock["n0"] = [core.found(step, is_kept=True) for step in steps]
+    core.inventory["n0"] = [core.found(step, is_kept=True) for step in steps]
     core.open()
     checked = []
     for step in (100, 200):

@@ -40,7 +40,7 @@ def framework(past=None, **settings):
 def stop(core, left_s):
     core.do(AllocationEnds(left_s))
     core.do(LIMIT)
-    for slot in core.seats:
+    for slot in core.assigned:
         core.passed(slot, 9)
 
 

@@ -13,7 +13,7 @@ from ...harness_with_saves import BOTH, DURABLE, LOCAL, SavingHarness
 def resuming_from_50(origin):
     core = SavingHarness((2, 2), msgspec.structs.replace(BOTH, most_recent_k=2))
     if origin == "an earlier job":
-        core.stock["n0"] = [core.found(10), core.found(50)]
+        core.inventory["n0"] = [core.found(10), core.found(50)]
         return core.open()
     core.open()
     for step in (10, 50):

@@ -19,7 +19,7 @@ DURABLE_ONLY: Settings = msgspec.structs.replace(RANK, save="/save")
 
 def beat(core: SavingHarness, rank: int, step: int, *saves: tuple[int, int], round: int | None = None) -> None:
     """Send a heartbeat with the progress of one rank."""
-    agent, _, index = core.seats[rank].partition("/")
+    agent, _, index = core.assigned[rank].partition("/")
     beats = (RankBeat(int(index), core.index if round is None else round, step, saves),)
     core.do(ProgressReported(AgentName(agent), beats))
 
@@ -145,7 +145,7 @@ def test_a_rank_that_died_while_saving_is_not_reported_as_passing() -> None:
     core = SavingHarness((2, 2), msgspec.structs.replace(DURABLE_ONLY, num_in_job_restarts=0)).open()
     for step in (100, 200, 300):
         core.written(step, DURABLE, [0, 1, 2])
-    core.gone(core.seats[3])
+    core.gone(core.assigned[3])
     core.settle()
     leave(core)
     assert core.finished is not None
@@ -179,7 +179,7 @@ def test_unfinished_checkpoints_are_swept_after_the_ranks_exit() -> None:
 def test_a_checkpoint_skipped_by_all_ranks_counts_as_missing() -> None:
     core = SavingHarness((2, 2), DURABLE_ONLY).open()
     for rank in range(4):
-        agent = core.seats[rank].split("/")[0]
+        agent = core.assigned[rank].split("/")[0]
         core.report_saves(agent, core.save_report(core.save(100), SaveEvent.FAILED, DURABLE, rank, why="skipped"))
     complete(core)
     leave(core)

@@ -11,7 +11,7 @@ from ...harness_with_saves import BOTH, DURABLE, SavingHarness
 
 def job_with(notify_on: str) -> SavingHarness:
     core = SavingHarness((2, 2), msgspec.structs.replace(BOTH, notify_on=notify_on, notify_command="true"))
-    core.stock["n0"] = [core.found(5)]
+    core.inventory["n0"] = [core.found(5)]
     return core.open()
 
 

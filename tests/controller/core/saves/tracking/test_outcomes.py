@@ -91,7 +91,7 @@ def test_a_stop_does_not_require_a_step_that_no_rank_has_finished():
     core = running()
     core.published(30)
     core.stop(0)
-    for slot in core.seats:
+    for slot in core.assigned:
         core.report(slot, step=30, passed=30)
     core.fault("n0/0")
     assert core.ending[0] == 0
@@ -116,7 +116,7 @@ def test_a_stop_without_its_checkpoint_replaces_only_code_0(asked, saves, code):
     core = running()
     core.published(10)
     core.stop(asked)
-    for slot in core.seats:
+    for slot in core.assigned:
         core.passed(slot, 14)
     if saves:
         core.published(15)
@@ -137,9 +137,9 @@ def test_a_stop_between_rounds_requires_the_step_that_was_reached(reached, code)
 def test_a_stop_that_cuts_off_a_last_save_before_its_first_shard_is_no_success(is_written, code):
     core = running()
     core.published(10)
-    for slot in core.seats:
+    for slot in core.assigned:
         core.report(slot, step=15)
-    core.returns(*core.seats)
+    core.returns(*core.assigned)
     core.stop(0)
     if is_written:
         core.published(15)
@@ -152,7 +152,7 @@ def test_a_step_is_written_again_when_all_ranks_wait_and_its_files_are_deleted()
     core = running()
     core.written(20, LOCAL)
     fail(core, 20)
-    for slot in core.seats:
+    for slot in core.assigned:
         core.report(slot, awaits_repeat=20)
     assert core.order("n1").save_reply is None
     core.report_saves("n0", core.save_report(core.save(20), SaveEvent.PRUNED, DURABLE))
@@ -166,7 +166,7 @@ def test_a_step_is_written_again_when_all_ranks_wait_and_its_files_are_deleted()
 def test_a_step_that_is_being_committed_is_not_written_again():
     core = running()
     save = core.written(20, DURABLE)
-    for slot in core.seats:
+    for slot in core.assigned:
         core.report(slot, awaits_repeat=20)
     core.report_saves("n0", core.save_report(save, SaveEvent.COMMITTED, DURABLE))
     assert core.order("n1").save_reply == (20, False)
@@ -176,9 +176,9 @@ def test_a_step_that_is_being_committed_is_not_written_again():
 def test_a_stop_requires_the_last_step_of_a_rank_that_is_killed_after_the_function(saved, code):
     core = running()
     core.published(saved)
-    for slot in core.seats:
+    for slot in core.assigned:
         core.report(slot, step=25)
-    core.returns(*core.seats)
+    core.returns(*core.assigned)
     for slot, state in core.states.items():
         core.report(slot, phase=SlotPhase.OUTSIDE, functions=state.functions + 1)
     core.stop(0)

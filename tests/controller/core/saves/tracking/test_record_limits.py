@@ -62,8 +62,8 @@ def test_scan_that_finds_forgotten_checkpoints_neither_logs_nor_counts_them_agai
     core = SavingHarness(settings=replace(BOTH, replica_check_interval=None)).open()
     save_steps(core, range(1, 200))
     logged = len(core.logged("checkpoint"))
-    core.stock["n0"] = [core.save_report(core.save(step), SaveEvent.COMMITTED, DURABLE) for step in range(1, 200)]
-    core.take_stock("n0")
+    core.inventory["n0"] = [core.save_report(core.save(step), SaveEvent.COMMITTED, DURABLE) for step in range(1, 200)]
+    core.report_inventory("n0")
     assert len(core.logged("checkpoint")) == logged == core.state.saves.tallies[DURABLE].saved_count
     assert len(core.state.saves.records) == RESUME_CANDIDATES
     assert core.pruned("n0", DURABLE) == []
@@ -71,7 +71,7 @@ def test_scan_that_finds_forgotten_checkpoints_neither_logs_nor_counts_them_agai
 
 def test_commit_replaces_a_forgotten_checkpoint_of_an_earlier_job():
     core = SavingHarness(settings=replace(BOTH, ckpt_step=5))
-    core.stock["n0"] = [core.found(step) for step in range(1, 200)]
+    core.inventory["n0"] = [core.found(step) for step in range(1, 200)]
     core.open()
     assert core.resumed == (5, "durable")
     save = core.written(6, DURABLE)
@@ -87,7 +87,7 @@ def test_commit_replaces_a_forgotten_checkpoint_of_an_earlier_job():
 def test_many_deletions_are_ordered_in_batches(monkeypatch):
     monkeypatch.setattr(directives, "PRUNES_AT_ONCE", 10)
     core = SavingHarness(settings=replace(BOTH, most_recent_k=1))
-    core.stock["n0"] = [core.found(step) for step in range(1, 36)]
+    core.inventory["n0"] = [core.found(step) for step in range(1, 36)]
     core.open().published(40)
     batches = []
     while batch := core.orders("n0").prune:

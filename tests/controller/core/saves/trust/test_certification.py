@@ -14,7 +14,7 @@ from ...harness_with_saves import BOTH, SavingHarness
 def test_a_fallback_keeps_the_checkpoints_of_earlier_jobs() -> None:
     settings = msgspec.structs.replace(RANK, save="/save", replica_check_interval=5, ckpt_step=5)
     core = SavingHarness((1, 1, 1), settings)
-    core.stock["n0"] = [core.found(5), core.found(50)]
+    core.inventory["n0"] = [core.found(5), core.found(50)]
     core.open()
     core.do(ReplicasCompared(0, 7, (0, 0, 0)))
     core.do(ReplicasCompared(0, 11))

@@ -113,7 +113,7 @@ def test_the_next_job_continues_the_divergence_unless_its_loss_is_finite(core, s
     steps = commit(core, 15, 20)
     stored = msgspec.json.decode(msgspec.json.encode(core.orders("n0").training), type=TrainingRecord)
     later = OperatedHarness(stored, most_recent_k=2)
-    later.stock["n0"] = [later.found(step, core.state.attempt_id) for step in steps]
+    later.inventory["n0"] = [later.found(step, core.state.attempt_id) for step in steps]
     later.open()
     if state:
         report(later, state, 21)

@@ -73,7 +73,7 @@ def test_a_standby_of_the_quarantined_step_is_committed_only_after_another_failu
     assert core.resumed == (50, "durable")
     standby = core.save(100)
     core.fault("n0/1", error="NaN" if is_same_failure else "AcceleratorError")
-    for rank, slot in enumerate(core.seats):
+    for rank, slot in enumerate(core.assigned):
         report = core.save_report(standby, SaveEvent.WRITTEN, DURABLE, rank, is_standby=True)
         core.report_saves(slot.split("/")[0], report)
     assert not core.state.saves.commits
@@ -95,7 +95,7 @@ def test_a_job_that_starts_over_does_not_deny_its_quarantined_rescue() -> None:
     core.report("n0/0", step=4)
     while not core.logged("struck"):
         fail(core, 1, error="RuntimeError")
-    core.enter(*core.seats)
+    core.enter(*core.assigned)
     assert core.logged("recovered")[-1] == Mentions("no complete checkpoint outside the quarantine", "starts over")
 
 
@@ -196,7 +196,7 @@ def test_a_replaceable_slot_is_suspected_before_the_last_tier_of_a_checkpoint(dr
 def test_a_spare_on_the_failing_node_does_not_prevent_the_quarantine() -> None:
     """The spare would be excluded together with its node, so no node is excluded and an older checkpoint is tried."""
     core = SingleUseHarness((3,), msgspec.structs.replace(BOTH, granularity="node", active_world_size=2))
-    core.stock["n0"] = [core.found(50), core.found(100)]
+    core.inventory["n0"] = [core.found(50), core.found(100)]
     core.open()
     for _ in range(3):  # the first round reaches a new step
         core.report("n0/1", step=101)
@@ -232,7 +232,7 @@ def test_a_node_that_reads_no_checkpoint_is_excluded_and_the_quarantine_lifted()
     assert core.resumed == (100, "durable"), "the checkpoint may be the cause"
     unreadable(core, "n1/1")
     assert core.resumed == (150, "durable")
-    assert core.seats == ["n0/0", "n0/1", "n2/0", "n2/1"]
+    assert core.assigned == ["n0/0", "n0/1", "n2/0", "n2/1"]
     assert core.logged("suspect") == [
         Mentions("host1", "step 150 (round 0)", "step 100 (round 0)", "excluding n1/0, n1/1")
     ]
@@ -243,7 +243,7 @@ def test_a_node_that_cannot_read_the_only_checkpoint_is_excluded_immediately() -
     core = with_spare(100)
     unreadable(core, "n1/0")
     assert core.resumed == (100, "durable")
-    assert core.seats == ["n0/0", "n0/1", "n2/0", "n2/1"]
+    assert core.assigned == ["n0/0", "n0/1", "n2/0", "n2/1"]
 
 
 def test_several_nodes_that_read_no_checkpoint_are_excluded_together() -> None:
@@ -251,7 +251,7 @@ def test_several_nodes_that_read_no_checkpoint_are_excluded_together() -> None:
     for _ in range(2):
         unreadable(core, "n1/0", "n3/0")
     assert core.resumed == (100, "durable")
-    assert sorted(core.seats) == ["n0/0", "n2/0", "n4/0", "n5/0"]
+    assert sorted(core.assigned) == ["n0/0", "n2/0", "n4/0", "n5/0"]
 
 
 def test_nodes_that_lose_their_mount_in_turn_are_each_excluded() -> None:
@@ -263,13 +263,13 @@ def test_nodes_that_lose_their_mount_in_turn_are_each_excluded() -> None:
         assert resume is not None
         assert resume.step == 100
     assert len(core.logged("suspect")) == 2
-    assert sorted(core.seats) == ["n2/0", "n3/0", "n4/0"]
+    assert sorted(core.assigned) == ["n2/0", "n3/0", "n4/0"]
 
 
 def test_checkpoints_that_no_node_can_read_do_not_use_up_the_spares() -> None:
     core = with_spare(50, 100, 150, layout=(1,) * 12, active=3)
     for _ in range(2 * MAX_EXCLUSIONS + 2):
-        unreadable(core, core.seats[1])
+        unreadable(core, core.assigned[1])
     assert core.resumed == (50, "durable")
     assert len(core.logged("suspect")) == MAX_EXCLUSIONS
 

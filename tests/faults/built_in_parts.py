@@ -1,4 +1,4 @@
-"""Lightning's stock callbacks and the methods of PEFT, in groups that can share one training."""
+"""Lightning's built-in callbacks and the methods of PEFT, in groups that can share one training."""
 
 CALLBACKS = {
     "unfreezing": (
