@@ -24,7 +24,7 @@ from ...protocol.host.notes import Note
 from ...protocol.host.sockets import create_server
 from ...protocol.messages.agent_daemon import Begin
 from ...protocol.transport.listener import ensure_descriptors
-from ...protocol.transport.tls import WITHOUT_TLS, TlsUnavailable, check_installation, tls_context
+from ...protocol.transport.tls import WITHOUT_TLS, TlsUnavailable, tls_context
 from ...protocol.transport.wire import host_address, resolve, tcp_address
 from .serving import ServedShards, Session
 
@@ -64,10 +64,6 @@ class DaemonServer:
 
     async def serve(self) -> None:
         """Accept connections until cancelled."""
-        if self._keys is not None:
-            problem = await run_abandonable(partial(check_installation, self._keys))
-            if problem is not None:
-                self._warn_of_tls(problem)
         async with trio.open_nursery() as nursery:
             while True:
                 await trio.lowlevel.wait_readable(self._listener)
@@ -112,7 +108,9 @@ class DaemonServer:
         try:
             yield
         except TlsUnavailable as error:
-            self._warn_of_tls(f"{WITHOUT_TLS}: {error}")
+            if not self._has_warned_of_tls:
+                self._has_warned_of_tls = True
+                self._log("warning", f"checkpoint daemon: {WITHOUT_TLS}: {error}")
             raise
         except ssl.SSLError as error:
             if not self._has_logged_handshake and not isinstance(error, ssl.SSLEOFError):
@@ -120,11 +118,6 @@ class DaemonServer:
                 advice = "if transfers of shards fail, check that OpenSSL's policy allows TLS 1.3 with ECDSA on P-256"
                 self._log("info", f"checkpoint daemon: a TLS handshake has failed ({error.reason}); {advice}")
             raise
-
-    def _warn_of_tls(self, problem: str) -> None:
-        if not self._has_warned_of_tls:
-            self._has_warned_of_tls = True
-            self._log("warning", f"checkpoint daemon: {problem}")
 
     async def _tls_context(self) -> ssl.SSLContext | None:
         """Return None for a job in plain text. The first call imports a library, perhaps from a slow file system."""

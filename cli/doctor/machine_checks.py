@@ -19,7 +19,7 @@ from perdure import __version__
 from ...protocol.host.directory_trial import within
 from ...protocol.host.text import size
 from ...protocol.run_files.keys import new_keys
-from ...protocol.transport.tls import WITHOUT_TLS, TlsUnavailable, check_installation, tls_context
+from ...protocol.transport.tls import WITHOUT_TLS, TlsUnavailable, tls_context
 from ...protocol.transport.wire import host_address
 from ...worker_runtime.agent import requirements
 from ...worker_runtime.shared.environment_rules import check_environment, observe, too_few_gpus
@@ -103,15 +103,10 @@ def check_interfaces(environ: Mapping[str, str], there: set[str]) -> Iterator[Di
 
 def check_tls() -> Iterator[Diagnosis]:
     """Check that this node can make the certificates with which nodes transfer shards."""
-    keys = new_keys()
     try:
-        tls_context(keys, is_server=True)
+        tls_context(new_keys(), is_server=True)
     except (TlsUnavailable, OSError) as error:
         yield Diagnosis(f"{WITHOUT_TLS}: {error}")
-        return
-    warning = check_installation(keys)
-    if warning is not None:
-        yield Diagnosis(warning, is_error=False)
 
 
 def check_slurm(environ: Mapping[str, str]) -> Iterator[Diagnosis]:

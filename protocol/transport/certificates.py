@@ -3,14 +3,9 @@
 Each process derives the same P-256 key, so nothing else has to be distributed or stored. FIPS policies allow that
 curve, but not Ed25519. ECDSA signatures are random, so two processes never make the same self-signed certificate. Each
 process therefore makes an authority with the key, and a certificate that this authority has issued.
-
-An installation with `--no-deps` may lack cryptography. Most local checkpoints cannot be restored without transfers, so
-the first fault would end such a job. The command `openssl` then makes equivalent certificates.
 """
 
-import base64
 import hmac
-import subprocess
 from collections.abc import Generator
 from contextlib import contextmanager
 from datetime import UTC, datetime
@@ -19,12 +14,8 @@ from typing import NamedTuple
 from ..host.syscalls import memfd_create
 from ..run_files.keys import JobKeys
 
-OPENSSL_S = 15.0
 _AUTHORITY = "CN=perdure job"
 _PROCESS = "CN=perdure process"
-_BEFORE_KEY = bytes.fromhex("30310201010420")
-_AFTER_KEY = bytes.fromhex("a00a06082a8648ce3d030107")
-"""The DER of an ECPrivateKey on P-256 (RFC 5915) around its 32 bytes."""
 
 
 class Credentials(NamedTuple):
@@ -34,7 +25,7 @@ class Credentials(NamedTuple):
     identity: bytes
 
 
-def with_cryptography(keys: JobKeys) -> Credentials:
+def credentials_of(keys: JobKeys) -> Credentials:
     # Imported here, because most processes never transfer a shard.
     from cryptography import x509
     from cryptography.hazmat.primitives.asymmetric.ec import SECP256R1, derive_private_key
@@ -61,21 +52,6 @@ def with_cryptography(keys: JobKeys) -> Credentials:
     return Credentials(certificate(_AUTHORITY, 1), certificate(_PROCESS, 2) + private_key)
 
 
-def with_openssl(keys: JobKeys) -> Credentials:
-    """Raises OSError, SubprocessError."""
-    der = _BEFORE_KEY + _private_value(keys).to_bytes(32) + _AFTER_KEY
-    key = b"-----BEGIN EC PRIVATE KEY-----\n" + base64.encodebytes(der) + b"-----END EC PRIVATE KEY-----\n"
-    config = b"[req]\ndistinguished_name = name\n[name]\n"
-    with memory_file(key) as key_fd, memory_file(config) as config_fd:
-        request = ("req", "-new", "-config", config_fd, "-key", key_fd)
-        as_authority = ("-x509", "-set_serial", "1", "-addext", "basicConstraints=critical,CA:TRUE")
-        authority = _openssl(*request, "-subj", f"/{_AUTHORITY}", *as_authority)
-        unsigned = _openssl(*request, "-subj", f"/{_PROCESS}")
-        with memory_file(authority) as authority_fd:
-            signed = _openssl("x509", "-req", "-CA", authority_fd, "-CAkey", key_fd, "-set_serial", "2", stdin=unsigned)
-    return Credentials(authority, signed + key)
-
-
 @contextmanager
 def memory_file(contents: bytes) -> Generator[int]:
     """Yield the descriptor of a file that is in no directory. OpenSSL loads a private key only from a path."""
@@ -83,16 +59,6 @@ def memory_file(contents: bytes) -> Generator[int]:
         file.write(contents)
         file.flush()
         yield file.fileno()
-
-
-def _openssl(*arguments: str | int, stdin: bytes = b"") -> bytes:
-    """Return the command's output. An integer stands for the file with that descriptor."""
-    descriptors = [argument for argument in arguments if isinstance(argument, int)]
-    words = [f"/proc/self/fd/{argument}" if isinstance(argument, int) else argument for argument in arguments]
-    done = subprocess.run(
-        ["openssl", *words], input=stdin, pass_fds=descriptors, capture_output=True, check=True, timeout=OPENSSL_S
-    )
-    return done.stdout
 
 
 def _private_value(keys: JobKeys) -> int:

@@ -5,10 +5,7 @@ nodes' clocks do not matter.
 """
 
 import ssl
-from contextlib import suppress
 from functools import lru_cache
-from importlib.util import find_spec
-from subprocess import SubprocessError
 
 from ..run_files.keys import JobKeys
 from . import certificates
@@ -24,18 +21,6 @@ _NO_CHECK_TIME = 0x200000
 
 class TlsUnavailable(Exception):
     """This process cannot use TLS. The message gives the reason and the fix."""
-
-
-def check_installation(keys: JobKeys) -> str | None:
-    """Return a warning if cryptography is not installed. This spares the time and the memory of its import."""
-    with suppress(ImportError):
-        if find_spec("cryptography") is not None:
-            return None
-    try:
-        tls_context(keys, is_server=True)
-    except (TlsUnavailable, OSError) as error:
-        return f"{WITHOUT_TLS}: {error}"
-    return f"the package cryptography is not installed, so transfers of shards rely on the command openssl; {_INSTALL}"
 
 
 @lru_cache(maxsize=4)
@@ -59,8 +44,6 @@ def tls_context(keys: JobKeys, *, is_server: bool) -> ssl.SSLContext:
 
 def _credentials(keys: JobKeys) -> certificates.Credentials:
     try:
-        return certificates.with_cryptography(keys)
+        return certificates.credentials_of(keys)
     except Exception as error:  # an old version, a broken installation and a restricted OpenSSL each raise their own
-        with suppress(OSError, SubprocessError):
-            return certificates.with_openssl(keys)
         raise TlsUnavailable(f"TLS needs the package cryptography ({error}); {_INSTALL}") from error

@@ -313,10 +313,9 @@ def test_a_transfer_needs_no_file_locks(daemon, tmp_path, monkeypatch):
     assert fetch_shard(daemon.address, KEYS, SAVE, 1, home(tmp_path), 20.0) == 4096
 
 
-def test_without_cryptography_and_openssl_both_ends_say_so_and_the_daemon_survives(tmp_path, monkeypatch):
+def test_without_cryptography_both_ends_say_so_and_the_daemon_survives(tmp_path, monkeypatch):
     keys = new_keys()
     monkeypatch.setitem(sys.modules, "cryptography", None)
-    monkeypatch.setenv("PATH", str(tmp_path))
     lines = []
 
     async def serve_two_readers(listener):

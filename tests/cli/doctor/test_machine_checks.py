@@ -70,12 +70,9 @@ def test_the_version_of_either_kernel_module_is_read(tmp_path, monkeypatch, modu
     assert machine_checks.facts({})["the NVIDIA driver"] == version
 
 
-@pytest.mark.parametrize("has_openssl", [True, False])
-def test_a_missing_cryptography_is_named(monkeypatch, tmp_path, has_openssl):
+def test_a_missing_cryptography_is_named(monkeypatch):
     assert list(machine_checks.check_tls()) == []
     monkeypatch.setitem(sys.modules, "cryptography", None)
-    if not has_openssl:
-        monkeypatch.setenv("PATH", str(tmp_path))
     (diagnosis,) = machine_checks.check_tls()
-    assert diagnosis.is_error != has_openssl
+    assert diagnosis.is_error
     assert "pip install 'cryptography" in diagnosis.text

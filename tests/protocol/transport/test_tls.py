@@ -1,4 +1,4 @@
-"""TLS works under a restrictive policy of OpenSSL, and without cryptography."""
+"""TLS works under a restrictive policy of OpenSSL, and whatever the nodes' clocks show."""
 
 import os
 import socket
@@ -7,7 +7,6 @@ import sys
 from concurrent.futures import ThreadPoolExecutor
 from datetime import datetime
 
-import pytest
 from cryptography import x509
 
 from perdure.protocol.run_files.keys import new_keys
@@ -24,7 +23,7 @@ SignatureAlgorithms = ECDSA+SHA256:rsa_pss_rsae_sha256
 Groups = secp256r1
 """
 HANDSHAKE = """
-import socket, sys
+import socket
 from concurrent.futures import ThreadPoolExecutor
 from perdure.protocol.run_files.keys import new_keys
 from perdure.protocol.transport.tls import tls_context
@@ -33,17 +32,15 @@ keys = new_keys()
 client, server = socket.socketpair()
 with ThreadPoolExecutor() as pool:
     accepted = pool.submit(tls_context(keys, is_server=True).wrap_socket, server, server_side=True)
-    sys.modules.update(dict.fromkeys(sys.argv[1:]))
     with tls_context(keys, is_server=False).wrap_socket(client):
         assert accepted.result().getpeercert()
 """
 
 
-@pytest.mark.parametrize("missing_in_client", [[], ["cryptography"]])
-def test_both_ends_authenticate_under_a_fips_policy(tmp_path, missing_in_client):
+def test_both_ends_authenticate_under_a_fips_policy(tmp_path):
     (tmp_path / "policy.cnf").write_text(FIPS_LIKE_POLICY)
     env = os.environ | {"OPENSSL_CONF": str(tmp_path / "policy.cnf")}
-    subprocess.run([sys.executable, "-c", HANDSHAKE, *missing_in_client], env=env, check=True, timeout=120)
+    subprocess.run([sys.executable, "-c", HANDSHAKE], env=env, check=True, timeout=120)
 
 
 def test_the_dates_of_a_certificate_do_not_matter(monkeypatch):
