@@ -1,18 +1,11 @@
 """Lists the addresses of this host's network interfaces."""
 
-import fcntl
-import os
 import socket
-import struct
 from collections.abc import Iterator
 from contextlib import suppress
 from ipaddress import IPv6Address, ip_address
 
-SIOCGIFFLAGS, SIOCGIFADDR = 0x8913, 0x8915
-"""Linux include/uapi/linux/sockios.h."""
-IFF_RUNNING = 0x40
-"""Linux include/uapi/linux/if.h. IFF_RUNNING means that the interface is up and has a carrier."""
-GLOBAL_SCOPE = "00"
+import psutil
 
 
 class NoSuchInterface(Exception):
@@ -48,16 +41,25 @@ def interface_problem(names: str | None, advertised: str) -> str:
 
 
 def _addresses() -> Iterator[tuple[str, str]]:
-    """Yield the name and the address of each usable interface, including loopback."""
-    # The list needs a netlink socket, which a sandbox may forbid.
-    with suppress(OSError), socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
-        for _, name in socket.if_nameindex():
-            request = struct.pack("40s", os.fsencode(name))
-            with suppress(OSError):  # the interface has no IPv4 address
-                (flags,) = struct.unpack_from("H", fcntl.ioctl(probe, SIOCGIFFLAGS, request), 16)
-                if flags & IFF_RUNNING:
-                    yield name, socket.inet_ntoa(fcntl.ioctl(probe, SIOCGIFADDR, request)[20:24])
-    with suppress(OSError), open("/proc/net/if_inet6") as file:  # missing if IPv6 is disabled
-        for address, _, _, scope, _, name in map(str.split, file):
-            if scope == GLOBAL_SCOPE:
-                yield name, str(IPv6Address(int(address, 16)))
+    """Yield the name and the address of each interface that is up, including loopback."""
+    try:
+        interfaces = psutil.net_if_addrs()
+    except OSError:  # the list needs a netlink socket, which a sandbox may forbid
+        return
+    # psutil also asks for each link's speed, which some drivers and sandboxes refuse. Then all interfaces count as up.
+    with suppress(OSError):
+        up = {name for name, stats in psutil.net_if_stats().items() if stats.isup}
+        interfaces = {name: addresses for name, addresses in interfaces.items() if name in up}
+    for name, addresses in interfaces.items():
+        # Further IPv4 addresses often belong to services, and move between hosts.
+        if primary := next((each.address for each in addresses if each.family == socket.AF_INET), None):
+            yield name, primary
+    for name, addresses in interfaces.items():
+        for each in addresses:
+            if each.family == socket.AF_INET6 and _has_global_scope(IPv6Address(each.address)):
+                yield name, each.address
+
+
+def _has_global_scope(address: IPv6Address) -> bool:
+    """Unlike `is_global`, this includes a cluster's private addresses."""
+    return not (address.is_loopback or address.is_link_local or address.is_site_local)

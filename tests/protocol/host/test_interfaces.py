@@ -1,13 +1,13 @@
 """Interface addresses, tested in a private network namespace."""
 
 import errno
-import socket
 import subprocess
 import sys
 
+import psutil
 import pytest
 
-from perdure.protocol.host.interfaces import interface_addresses
+from perdure.protocol.host.interfaces import address_of_interface, interface_addresses
 
 LINKS = """
 ip link set lo up
@@ -15,6 +15,8 @@ ip link add private type veth peer name bare
 ip link add off type veth peer name unused
 ip addr add 10.9.1.1/24 dev off
 ip addr add 10.9.2.1/24 dev private
+ip addr add 10.9.2.2/24 dev private
+ip addr add fd00:8::1/64 dev off nodad || true
 ip link set private up
 ip link set bare up
 ip addr add fd00:9::1/64 dev private nodad || true
@@ -24,7 +26,7 @@ exec "$@"
 
 @pytest.mark.netns
 def test_only_externally_reachable_addresses_are_listed() -> None:
-    """Loopback, down and link-local-only interfaces are skipped. The namespace has no default route."""
+    """Loopback, down interfaces, link-local and secondary addresses are skipped. The namespace has no default route."""
     if subprocess.run(["unshare", "--net", "true"], check=False).returncode:
         pytest.skip("cannot create network namespaces")
     program = (
@@ -37,9 +39,15 @@ def test_only_externally_reachable_addresses_are_listed() -> None:
     assert chosen == "10.9.2.1"
 
 
-def test_a_sandbox_without_netlink_has_no_ipv4_address(monkeypatch) -> None:
-    def refuse():
-        raise OSError(errno.EAFNOSUPPORT, "Address family not supported by protocol")
+def refuse():
+    raise OSError(errno.EPERM, "Operation not permitted")
 
-    monkeypatch.setattr(socket, "if_nameindex", refuse)
-    assert all(":" in address for address in interface_addresses())
+
+def test_a_sandbox_without_netlink_has_no_address(monkeypatch) -> None:
+    monkeypatch.setattr(psutil, "net_if_addrs", refuse)
+    assert list(interface_addresses()) == []
+
+
+def test_a_driver_that_hides_its_speed_hides_no_address(monkeypatch) -> None:
+    monkeypatch.setattr(psutil, "net_if_stats", refuse)
+    assert address_of_interface("lo") == "127.0.0.1"
