@@ -10,6 +10,7 @@ import errno
 import os
 import re
 import secrets
+import shutil
 import stat
 from collections.abc import Callable, Generator
 from contextlib import contextmanager
@@ -187,25 +188,16 @@ def delete_tree(path: Path) -> list[str]:
             return []
         except OSError as error:
             return [f"{path} cannot be deleted: {error}"]
-    problems: list[str] = []
-    _remove(trash, problems)
-    return problems
-
-
-def _remove(path: Path, problems: list[str]) -> None:
+    errors: list[tuple[object, BaseException | None]] = []
     try:
-        if not stat.S_ISDIR(os.lstat(path).st_mode):
-            os.unlink(path)
-            return
-        with os.scandir(path) as entries:
-            names = [entry.name for entry in entries]
-        for name in names:
-            _remove(path / name, problems)
-        os.rmdir(path)
-    except FileNotFoundError:
-        pass  # another process is deleting the same tree
+        if stat.S_ISDIR(os.lstat(trash).st_mode):
+            shutil.rmtree(trash, onerror=lambda _, failed, exc_info: errors.append((failed, exc_info[1])))
+        else:
+            os.unlink(trash)
     except OSError as error:
-        problems.append(f"{path} cannot be deleted: {error}")
+        errors.append((trash, error))
+    # A file is missing if another process is deleting the same tree.
+    return [f"{name} cannot be deleted: {error}" for name, error in errors if not isinstance(error, FileNotFoundError)]
 
 
 # ---- space ----------------------------------------------------------------------------------------------------

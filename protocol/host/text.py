@@ -6,6 +6,8 @@ import signal
 import unicodedata
 from collections.abc import Iterable, Sequence
 
+from rich import filesize
+
 ELLIPSIS = "..."
 
 USER_TEXT_LIMIT = 2000
@@ -38,15 +40,7 @@ def and_more(shown: Iterable[str], omitted: int) -> str:
 
 def size(nbytes: int) -> str:
     """Format a byte count in decimal units, such as `1.2 GB`."""
-    if nbytes < 1000:
-        return f"{nbytes} B"
-    amount = nbytes / 1000
-    units = iter(("kB", "MB", "GB", "TB"))
-    unit = next(units)
-    while amount >= 999.5 and unit != "TB":
-        amount = amount / 1000
-        unit = next(units)
-    return f"{amount:.{0 if amount >= 99.95 else 1}f} {unit}"
+    return filesize.decimal(nbytes)
 
 
 def lasting(seconds: float) -> str:

@@ -164,7 +164,7 @@ def test_old_checkpoints_are_listed_only_for_retention_or_ckpt_step(tmp_path):
 
 @pytest.mark.parametrize("has_lost_name", [True, False])
 def test_a_failed_deletion_is_reported_as_done_once_the_checkpoint_is_gone(monkeypatch, tmp_path, has_lost_name):
-    def refuse(*_: object) -> None:
+    def refuse(*_: object, **__: object) -> None:
         raise OSError(errno.EBUSY, os.strerror(errno.EBUSY))
 
     commit(tmp_path, written_save(tmp_path, ORDER.save), created=0.0)

@@ -156,7 +156,7 @@ def test_the_daemon_and_the_rank_each_log_the_rate_of_their_part(spare):
     ("nbytes", "seconds", "level", "terms"),
     [
         (60e9, 60, "info", ["60.0 GB", "1.0 GB/s"]),
-        (60e9, 400, "warning", ["150 MB/s", "network_interface"]),
+        (60e9, 400, "warning", ["150.0 MB/s", "network_interface"]),
         (1e3, 0.5, "info", ["2.0 kB/s"]),
     ],
 )

@@ -38,10 +38,14 @@ def give_node(monkeypatch, *, free_gb, shared_gb, taken_gb=0):
 @pytest.mark.parametrize(
     ("node", "why", "fixes"),
     [
-        ({"free_gb": 600, "shared_gb": 0.064}, Mentions("460 GB", "337 GB", "64.0 MB"), {"remount,size=315G"}),
-        ({"free_gb": 400, "shared_gb": 400}, Mentions("440 GB", "337 GB", "the limit leaves 400 GB"), {"--mem=0"}),
-        ({"free_gb": 400, "shared_gb": 200}, Mentions("440 GB", "337 GB"), {"--mem=0", "remount,size=315G"}),
-        ({"free_gb": 600, "shared_gb": 400, "taken_gb": 100}, Mentions("437 GB", "100 GB"), {"remount,size=408G"}),
+        ({"free_gb": 600, "shared_gb": 0.064}, Mentions("460.0 GB", "337.2 GB", "64.0 MB"), {"remount,size=315G"}),
+        (
+            {"free_gb": 400, "shared_gb": 400},
+            Mentions("440.0 GB", "337.2 GB", "the limit leaves 400.0 GB"),
+            {"--mem=0"},
+        ),
+        ({"free_gb": 400, "shared_gb": 200}, Mentions("440.0 GB", "337.2 GB"), {"--mem=0", "remount,size=315G"}),
+        ({"free_gb": 600, "shared_gb": 400, "taken_gb": 100}, Mentions("437.2 GB", "100.0 GB"), {"remount,size=408G"}),
     ],
 )
 def test_a_shortage_names_both_needs_and_only_what_helps(monkeypatch, node, why, fixes):

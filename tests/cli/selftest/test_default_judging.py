@@ -85,7 +85,7 @@ def test_the_figures_count_each_delay_once():
     result = judge_default_case(FSDP2, 0, [before(), resumed], [STANDBY, KILLED])
     assert result.recovery_s == 5.0
     assert [" ".join(line.split()) for line in figures([result]) if line] == [
-        "FSDP2 with 100 MB of state per rank and 97 % of the GPU's memory in use:",
+        "FSDP2 with 100.0 MB of state per rank and 97 % of the GPU's memory in use:",
         "a step takes 20.0 ms in a plain loop, and 21.5 ms in perdure's (+1.5 ms)",
         "a standby checkpoint adds 7.0 ms to the steps that it touches",
     ]

@@ -360,9 +360,9 @@ def test_written_buffers_stay_until_all_ranks_have_restored(is_written_first):
     assert (job.order("n1").held, job.logged("restored")) == (save, [])
     job.do(RestoreReport(1, 0, {RestoreSource.MEMORY: 1000}))
     assert job.order("n1").held is None
-    assert job.logged("restored") == [Mentions("step 150", "memory (3.0 kB)", "durable tier (10 B)")]
+    assert job.logged("restored") == [Mentions("step 150", "memory (3.0 kB)", "durable tier (10 bytes)")]
     (line,) = (command for command in job.commands if getattr(command, "event", None) == "restored")
-    assert line.brief == Mentions("memory (3.0 kB)", "files (10 B)")  # this job has only one tier
+    assert line.brief == Mentions("memory (3.0 kB)", "files (10 bytes)")  # this job has only one tier
 
 
 def test_a_write_that_a_frameworks_directory_makes_the_job_wait_for_is_still_read_from_memory():

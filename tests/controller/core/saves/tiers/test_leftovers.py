@@ -30,7 +30,7 @@ def test_one_line_names_the_leftovers_of_all_nodes():
     job.report_inventory("n0")  # as after a failover
     job.restart("n1/0")
     (line,) = job.logged("leftover_tier")
-    assert line == Mentions("320 GB", "host0, host1", "/other")
+    assert line == Mentions("320.0 GB", "host0, host1", "/other")
     assert line.endswith(f"rm -rf {OTHER}")
     assert PRIVATE not in line
 
