@@ -19,7 +19,7 @@ _MEMORY_TYPES = frozenset({"MemoryError", "OutOfMemoryError"})
 _WRITE_TEXT = re.compile(
     "No space left on device|quota exceeded|File too large|Read-only file system"
     # torch's zip writer often loses the error number, and so does NumPy.
-    r"|PytorchStreamWriter failed|unexpected pos \d+ vs \d+|iostream error|\d+ requested and \d+ written"
+    r"|PytorchStreamWriter failed|unexpected pos \d+ vs \d+|iostream error|\d requested and \d+ written"
     r"|Parent directory .* does not exist|File .* cannot be opened|open file failed with strerror"
     r"|Error while serializing: (I/O error|IoError)",
     re.IGNORECASE,

@@ -36,6 +36,11 @@ from ..shared.peer_errors import blames_a_peer, names_peer_gpu, with_nccl_reason
 from .error_origin import origin_of, worker_error_in
 
 CHAIN_LIMIT = 32
+SEARCH_LIMIT = 4 * DETAIL_LIMIT
+"""How many characters of an exception's text are searched. A search of many megabytes would be taken for a hang.
+
+A report quotes much less of the start and the end, so it does not show half of a secret that this cut has split.
+"""
 
 _COLLECTIVE = "/torch/distributed/"
 _WRAPPERS = re.compile("/protocol/patching/|/worker_runtime/collectives/")
@@ -164,7 +169,7 @@ def is_peer_error(error: BaseException) -> bool:
 
 def _message(error: BaseException) -> str:
     try:
-        return clean(without_hints(str(error)))
+        return clean(without_hints(clip(str(error), SEARCH_LIMIT)))
     except Exception as broken:
         return f"(cannot format the message: {type(broken).__name__})"
 
@@ -219,7 +224,7 @@ class FaultFactory:
             round=index,
             kind=FaultKind.EXCEPTION,
             message=message,
-            detail=_format_traceback(error),
+            detail=clip(_format_traceback(error), SEARCH_LIMIT),
             error=name,
             place=place,
             origin=origin_of(list(chain(error)), text),

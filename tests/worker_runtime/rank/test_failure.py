@@ -4,6 +4,7 @@ import os
 
 import pytest
 
+from perdure.protocol.faults import ErrorOrigin
 from perdure.protocol.names import Slot
 from perdure.protocol.patching.patches import Patches
 from perdure.worker_runtime.rank.failure import FaultFactory
@@ -69,3 +70,14 @@ def test_the_place_of_an_error_without_user_code_is_the_caller_of_perdures_wrapp
         os.removedirs("missing")
     error = raised.value.with_traceback(raised.tb.tb_next)
     assert FaultFactory(Slot("n0/0"), 1).exception(error, 0, -1).place.startswith(os.removedirs.__code__.co_filename)
+
+
+@pytest.mark.parametrize("filler", ["word ", "7"])
+def test_a_huge_text_is_searched_only_at_its_ends(filler):
+    def origin_of(text):
+        return FaultFactory(Slot("n0/0"), 1).exception(RuntimeError(text), 0, 5).origin
+
+    sign = " No space left on device "
+    huge = filler * 1_000_000
+    assert origin_of(sign + huge) is origin_of(huge + sign) is ErrorOrigin.WRITE
+    assert origin_of(huge + sign + huge) is None
