@@ -62,9 +62,12 @@ def webhook_url(source: str, environ: Mapping[str, str]) -> str:
         place = f"the file {source}"
         try:
             with open(os.open(source, os.O_RDONLY | os.O_NONBLOCK), "rb") as file:  # a FIFO must not block
-                url = (file.read(MAX_URL) or b"").decode("utf-8-sig", "replace").strip()
+                data = file.read(MAX_URL + 1) or b""
         except OSError as error:
             raise NotDelivered(f"{place} cannot be read: {error.strerror}") from None
+        if len(data) > MAX_URL:
+            raise NotDelivered(f"{place} must contain only the URL, in at most {MAX_URL:,} bytes")
+        url = data.decode("utf-8-sig", "replace").strip()
     try:
         parts = urlsplit(url)
         is_valid = parts.scheme in ("http", "https") and parts.hostname and parts.port != 0

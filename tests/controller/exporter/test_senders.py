@@ -11,7 +11,7 @@ import pytest
 from perdure.controller.exporter import senders
 from perdure.controller.exporter.notifications import JobEvent, message
 from perdure.controller.exporter.senders import Destination, NotifyCommand, post_to_webhook
-from perdure.controller.exporter.task import NotDelivered
+from perdure.controller.exporter.task import MAX_URL, NotDelivered, webhook_url
 
 from ..synthetic_history import running
 from ..webhook import SECRET, webhook
@@ -60,6 +60,12 @@ def test_a_failure_names_its_reason_and_never_the_url(status, edit, expected, mo
             post_to_webhook("env:HOOK", {"text": ""})
     assert SECRET not in str(caught.value)
     assert "127.0.0.1" not in str(caught.value)
+
+
+def test_an_overlong_url_is_refused_instead_of_cut(tmp_path):
+    (tmp_path / "url").write_text("http://127.0.0.1/" + "a" * MAX_URL)
+    with pytest.raises(NotDelivered, match="at most 4,096 bytes"):
+        webhook_url(str(tmp_path / "url"), {})
 
 
 def test_a_command_gets_the_message_as_data_and_not_as_code(tmp_path):
