@@ -122,7 +122,7 @@ def perdure(launch: Launch) -> list[str]:
     readme = ["--nproc=1", f"--active-world-size={RANKS}"]
     readme.append("--replication=1")
     from_slurm = ["--job=bridge", "--run-dir=run", f"--nnodes={NODES}", f"--node-rank={launch.index}"]
-    return ["-m", "perdure.bin.main", "run", *readme, *from_slurm, *section_timeouts(launch)]
+    return ["-m", "perdure.cli.main", "run", *readme, *from_slurm, *section_timeouts(launch)]
 
 
 def perdure_without_standbys(launch: Launch) -> list[str]:

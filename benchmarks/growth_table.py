@@ -127,15 +127,15 @@ WITHOUT_ROW = {
     "It becomes one call of scontrol": "perdure requeue",
     "It is an exception": """
         BadFormat, CannotReplay, ConfigurationError, InjectedFault, NotPublished, NotSupervised, NotSupported,
-        NotTrusted, PeerResultRejected, PerdureError, RankMonitorClientError, RepeatedSample, RestoreError,
+        PeerResultRejected, PerdureError, RankMonitorClientError, RepeatedSample, RestoreError,
         ResultRejected, RoundInterrupted, StateMismatch, StepsDiffer, UnknownSection, UnsavableState, UnsupportedJob,
         UnsupportedVersion, Untrusted, ValuesDiffer, megatron.UnsupportedVersion""",
     "It holds or returns a few values": """
-        __version__, current_round, warming_up, require, MonitorStatus, Saving, RandomState, FrozenState,
+        __version__, current_round, require, MonitorStatus, Saving, RandomState, FrozenState,
         FaultToleranceConfig, HeartbeatTimeouts, RankInfo, SectionTimeouts, WorkloadAction, WorkloadControlRequest,
         RerunErrorInjector, destroy_rerun_state_machine, get_rerun_state_machine, initialize_rerun_state_machine,
         Round.attempt_id, Round.checkpointer, Round.index, Round.local_rank, Round.local_world_size, Round.over,
-        Round.rank, Round.resume, Round.settings, Round.supervised, Round.warming_up, Round.world_size,
+        Round.rank, Round.resume, Round.settings, Round.supervised, Round.world_size,
         Checkpointer.settings""",
     "It sets a flag or sends one short message, in a world of any size": """
         configure, declare_own_checkpoints, exclude_node, forbid_restart, limit_commands, register_reset,
@@ -153,7 +153,7 @@ WITHOUT_ROW = {
     "It passes its tensors to `Checkpointer`": "LocalCheckpointManager",
     "Only perdure calls it, from the rows of `Steps` and `Checkpointer`": """
         Checkpointer.check_optimizers, Checkpointer.check_temporary, Checkpointer.configure,
-        Checkpointer.forgo_standbys, Checkpointer.keep, Checkpointer.needs_precaution, Checkpointer.note_hook_effect,
+        Checkpointer.forgo_standbys, Checkpointer.needs_precaution, Checkpointer.note_hook_effect,
         Checkpointer.note_step, Checkpointer.report_pending, Checkpointer.save_precaution""",
     "It needs a job of its framework, which step_cost.py times by the model's size": """
         huggingface.resilient, lightning.resilient""",

@@ -28,7 +28,7 @@ from types import TracebackType
 from typing import Any, NamedTuple, cast
 
 PEERS = Path(__file__).resolve().parent / "peers"
-PERDURE = [sys.executable, "-P", "-m", "perdure.bin.main"]  # this name also works with an earlier release
+PERDURE = [sys.executable, "-P", "-m", "perdure.cli.main"]
 
 Event = dict[str, Any]
 

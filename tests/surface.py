@@ -36,11 +36,8 @@ DROP_INS = (
 """Replacements for modules of other packages. Every class that they define is public."""
 
 DOCUMENTED = (
-    "perdure.bin.main.main",
     "perdure.checkpoint_io.api.checkpointer.Checkpointer",
-    "perdure.checkpoint_io.checkpointer.Checkpointer",
     "perdure.checkpoint_io.saving.handle.Saving",
-    "perdure.checkpoint_io.nvrx_local.LocalCheckpointManager",
     "perdure.inprocess.wrap.CallWrapper",
     "perdure.inprocess.wrap.Wrapper",
     "perdure.integrations.megatron.rerun_state_machine.destroy_rerun_state_machine",
@@ -48,17 +45,11 @@ DOCUMENTED = (
     "perdure.integrations.megatron.rerun_state_machine.initialize_rerun_state_machine",
     "perdure.integrations.nvrx.local_checkpoints.LocalCheckpointManager",
     "perdure.megatron.__main__.main",
-    "perdure.megatron.rerun_state_machine.get_rerun_state_machine",
     "perdure.launchers.batch_script.LAST",
     "perdure.launchers.batch_script.srun_function",
     "perdure.launchers.nemo_run.FaultTolerancePlugin",
     "perdure.launchers.nemo_run.PreemptionPlugin",
     "perdure.launchers.nemo_run.UnsupportedJob",
-    "perdure.worker_runtime.trainers.nvrx.RankMonitorClient",
-    "perdure.worker_runtime.trainers.rerun_state_machine.RerunDataIterator",
-    "perdure.worker_runtime.trainers.rerun_state_machine.RerunStateMachine",
-    "perdure.worker_runtime.trainers.rerun_state_machine.get_rerun_state_machine",
-    "perdure.worker_runtime.trainers.rerun_state_machine.initialize_rerun_state_machine",
 )
 
 CREATED_BY_PERDURE = {"Round", "Checkpointer", "Saving", "CallWrapper"}

@@ -141,8 +141,6 @@ def describe_option(action: argparse.Action) -> tuple[str, str]:
 
 FIRST = ("Round", "PerdureError")
 """The classes that lead their sections of the API reference."""
-DEPRECATED = ("NotTrusted",)
-"""The docstrings of their replacements mention them."""
 
 
 def api() -> Iterator[str]:
@@ -150,7 +148,7 @@ def api() -> Iterator[str]:
         f"{module.__name__}.{name}": getattr(module, name)
         for module in (perdure, checkpoint_io, *(getattr(perdure, name) for name in FRAMEWORKS))
         for name in sorted(module.__all__, key=lambda name: (name != "resilient", name not in FIRST, name.lower()))
-        if name not in ("__version__", *DEPRECATED)
+        if name != "__version__"
     }
     errors = {
         name: each for name, each in exported.items() if inspect.isclass(each) and issubclass(each, BaseException)

@@ -12,7 +12,6 @@ from pathlib import Path
 import pytest
 
 import perdure
-from perdure._moved import MOVED
 
 from .surface import FRAMEWORKS
 
@@ -32,9 +31,8 @@ def test_exceptions_keep_their_built_in_base(name, base):
     assert issubclass(getattr(perdure, name), base)
 
 
-def test_both_names_of_the_trust_error_are_one_class_with_both_bases():
-    assert perdure.NotTrusted is perdure.Untrusted
-    error = pickle.loads(pickle.dumps(perdure.NotTrusted("pass trust=True")))
+def test_the_trust_error_keeps_its_bases_and_reasons_in_a_pickle():
+    error = pickle.loads(pickle.dumps(perdure.Untrusted("pass trust=True")))
     assert isinstance(error, PermissionError)
     assert isinstance(error, perdure.RestoreError)
     assert (str(error), error.reasons) == ("pass trust=True", ["pass trust=True"])
@@ -65,8 +63,16 @@ def test_a_framework_module_is_a_file_that_does_not_hide_the_framework(name):
     assert PathFinder.find_spec(name, [str(Path(__file__).parents[1])]) is None
 
 
-def test_submodules_of_the_framework_modules_are_loaded_once():
-    assert import_module("perdure.inprocess.abort") is import_module("perdure.integrations.nvrx.inprocess.abort")
+@pytest.mark.parametrize("name", sorted(path.stem for path in Path(__file__).parents[1].glob("api/inprocess/*.pyi")))
+def test_a_submodule_of_inprocess_can_be_a_programs_first_import(tmp_path, name):
+    program = f"import perdure.inprocess.{name} as public, perdure.integrations.nvrx.inprocess.{name} as internal\n"
+    program += "assert public is internal"
+    subprocess.run([sys.executable, "-c", program], cwd=tmp_path, check=True, timeout=300)
+
+
+def test_inprocess_refuses_the_names_that_it_does_not_support():
+    with pytest.raises(perdure.inprocess.NotSupported):
+        _ = import_module("perdure.inprocess.rank_assignment").Tree
     with pytest.raises(perdure.inprocess.NotSupported):
         _ = perdure.inprocess.nested_restarter
 
@@ -77,28 +83,6 @@ def test_the_megatron_module_runs_a_script(tmp_path):
     assert subprocess.check_output(command, cwd=tmp_path, text=True, timeout=300) == "__main__ train.py --lr=1\n"
 
 
-@pytest.mark.parametrize("alias", MOVED)
-def test_an_alias_is_the_same_module_as_its_target(alias):
-    if MOVED[alias].startswith("integrations."):  # their frameworks may be missing; tests/integrations imports them
-        assert any((Path(__file__).parents[1] / "integrations").glob(f"{MOVED[alias].split('.')[1]}*"))
-    else:
-        assert import_module(f"perdure.{alias}") is import_module(f"perdure.{MOVED[alias]}")
-
-
-def test_a_moved_module_is_found_in_its_moved_package(tmp_path):
-    imports = "from perdure.bin import stop_command; import perdure.bin.grow_command\n"
-    imports += "from perdure.worker_runtime.trainers import nvrx"
-    subprocess.run([sys.executable, "-c", imports], cwd=tmp_path, check=True, timeout=300)
-
-
 def test_a_checkout_named_perdure_does_not_hide_its_own_install(tmp_path):
     (tmp_path / "perdure").symlink_to(Path(__file__).parents[1])
     subprocess.run([sys.executable, "-c", "from perdure import PerdureError"], cwd=tmp_path, check=True, timeout=300)
-
-
-def test_exceptions_are_caught_through_their_old_import_paths():
-    assert import_module("perdure.protocol.settings_rules").ConfigurationError is perdure.ConfigurationError
-    assert import_module("perdure.worker_runtime.results.replay").CannotReplay is perdure.CannotReplay
-    assert import_module("perdure.worker_runtime.interrupt").RoundInterrupted is perdure.RoundInterrupted
-    with pytest.raises(ModuleNotFoundError):
-        import_module("perdure.protocol.settings_rules_that_never_existed")

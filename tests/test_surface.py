@@ -1,5 +1,6 @@
 """The public surface keeps everything that the latest release offered, and changes only together with its pin."""
 
+import re
 import sys
 
 import pytest
@@ -11,8 +12,19 @@ from .surface import RELEASED
 from .tree import tracked
 from .warm import run_warm
 
-WITHDRAWN = ("event edited_code ",)
-"""The beginnings of the release's lines that are gone on purpose. CHANGELOG.md lists these."""
+WITHDRAWN = (
+    r"event (edited_code|relays|warm_up)\b",
+    r"setting (warm_spares|relay_min_agents)\b",
+    r"flag .* --(no-)?(warm-spares|relay-min-agents)$",
+    r"\w+ perdure\.(NotTrusted|warming_up|(worker_runtime\.)?Round\.warming_up)\b",
+    r"base \S+\.UnsupportedVersion TypeError$",
+    r"base perdure\.Untrusted NotTrusted$",
+    r"member \S+\.Checkpointer\.keep$",
+    r"(keyword|position) \S+\.Checkpointer\.keep ",
+    r"\w+ perdure\.(bin|checkpoint_io\.(checkpointer|nvrx_local)|megatron\.rerun_state_machine)\.",
+    r"\w+ perdure\.worker_runtime\.trainers\.",
+)
+"""Patterns for the beginnings of the release's lines that are gone on purpose. CHANGELOG.md lists these."""
 
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("surface")]
 
@@ -26,7 +38,7 @@ def surface():
 
 def test_every_released_interface_still_exists(surface):
     gone = pinned(RELEASED) - surface
-    assert sorted(line for line in gone if not f"{line} ".startswith(WITHDRAWN)) == []
+    assert sorted(line for line in gone if not re.match("|".join(WITHDRAWN), line)) == []
 
 
 def test_every_change_is_pinned(surface):

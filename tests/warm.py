@@ -204,7 +204,7 @@ def _is_parent(command: list[str]) -> bool:
     program, *words = itertools.dropwhile("-m".__eq__, _program_of(command))
     if Path(program).parent == CHECKOUT / "benchmarks":
         return "--as-rank" not in words
-    is_perdure = os.path.basename(program) in ("perdure", "perdure.cli.main", "perdure.bin.main")
+    is_perdure = os.path.basename(program) in ("perdure", "perdure.cli.main")
     return is_perdure and words[:1] in (["run"], ["selftest"], ["rehearse"])
 
 

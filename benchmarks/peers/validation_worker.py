@@ -20,7 +20,7 @@ import torch.distributed as dist
 from torch import nn
 
 import perdure
-from perdure.worker_runtime.trainers import rerun_state_machine as ours_for_megatron
+from perdure.integrations.megatron import rerun_state_machine as ours_for_megatron
 
 MICROBATCHES = 8
 LAYERS = 48

@@ -67,8 +67,7 @@ _Pickled = tuple[bytes, list[object], FoundShard]
 class Untrusted(RestoreError, PermissionError):
     """Unpickling the checkpoint would run code, and this user is not known to have written it. See `trust=True`.
 
-    This applies to every checkpoint that torch wrote, for which `step` is -1. `NotTrusted` is a deprecated name of this
-    class.
+    This applies to every checkpoint that torch wrote, for which `step` is -1.
     """
 
     def __init__(self, save: Any = "", reasons: list[str] | None = None) -> None:

@@ -30,7 +30,7 @@ _ASSIGNMENT = re.compile(rb"(, [\w.]+)*(: \w| = )")
 """Matches what follows the target of an assignment."""
 
 
-class UnsupportedVersion(PerdureError, RuntimeError, TypeError):  # earlier releases raised either of the two
+class UnsupportedVersion(PerdureError, RuntimeError):
     """The installed torch or framework lacks names that a feature in use relies on. The message lists all of them."""
 
 

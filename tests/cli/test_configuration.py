@@ -329,17 +329,9 @@ def test_only_the_given_sections_are_passed_on_to_another_command(tmp_path: Path
     assert found.variables() == {"PERDURE_RANK_SECTION_TIMEOUTS": "step=180"}
 
 
-@pytest.mark.parametrize(
-    ("text", "is_given"),
-    [
-        ("setup=1800,step=180,checkpointing=420", False),
-        ("setup=600,step=180,checkpointing=420", True),
-        ("checkpointing=420,setup=1800,step=180", True),
-    ],
-)
-def test_the_step_timeout_that_an_old_batch_script_has_added_stays_without_effect(tmp_path, text, is_given):
-    found = read(tmp_path, environ={"PERDURE_RANK_SECTION_TIMEOUTS": text})
-    assert found.settings.is_section_given("step") == is_given
+def test_a_step_timeout_in_the_environment_applies_in_any_position(tmp_path: Path) -> None:
+    found = read(tmp_path, environ={"PERDURE_RANK_SECTION_TIMEOUTS": "setup=1800,step=180,checkpointing=420"})
+    assert found.settings.is_section_given("step")
     assert read(tmp_path, environ=found.variables()).settings == found.settings
 
 

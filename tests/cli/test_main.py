@@ -37,7 +37,7 @@ def test_the_help_fits_two_screens_and_its_examples_parse(name, capsys, monkeypa
     assert {build_parsers(name)[0].parse_args(each.split()).command for each in examples} == {name}
     listed = re.findall(r"^  (--[\w-]+)", short, re.MULTILINE)
     assert set(re.findall(r"--[\w-]+", " ".join(examples))) <= set(listed)
-    assert "--relay-min-agents" in printed("--help-all")
+    assert "--world-size-divisor-of" in printed("--help-all")
 
 
 def test_a_bare_perdure_lists_all_commands_by_task(capsys) -> None:

@@ -10,7 +10,7 @@ from torch.nn.parallel import DistributedDataParallel
 from trainer_kit import emit
 
 import perdure
-from perdure.worker_runtime.trainers import rerun_state_machine as rerun
+from perdure.integrations.megatron import rerun_state_machine as rerun
 
 Spoil = Callable[[perdure.Round, int, int], bool]
 """Takes the round, the step and the run count of that step. Returns whether to corrupt the result."""

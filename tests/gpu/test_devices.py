@@ -30,7 +30,7 @@ def test_results_name_the_gpu_only_once_cuda_is_in_use(run_on_gpus):
 def test_megatrons_state_machine_reruns_with_the_gpus_random_numbers(run_on_gpus):
     run_on_gpus(
         """
-        from perdure.worker_runtime.trainers import rerun_state_machine as rerun
+        from perdure.integrations.megatron import rerun_state_machine as rerun
         torch.cuda.set_device(1)
         init_alone()
         rerun.initialize_rerun_state_machine(mode=rerun.RerunMode.VALIDATE_RESULTS)

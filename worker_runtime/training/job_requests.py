@@ -129,7 +129,7 @@ def forbid_restart(reason: str) -> None:
     _send(RestartRequest(ends_job=True, reason=shortened(reason, USER_TEXT_LIMIT)))
 
 
-class ScriptRefused(PerdureError, RuntimeError, ValueError):  # earlier releases raised either of the two
+class ScriptRefused(PerdureError, RuntimeError):
     """perdure could not resume the script as it is written."""
 
 

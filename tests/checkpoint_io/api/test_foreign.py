@@ -17,10 +17,9 @@ from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.tensor import DTensor, Partial, Replicate, Shard
 from torch.testing._internal.distributed.fake_pg import FakeStore
 
-from perdure.checkpoint_io.api.foreign import NotTrusted
 from perdure.checkpoint_io.api.load import load, read_back
 from perdure.checkpoint_io.format.names import DCP_METADATA, committed_name
-from perdure.checkpoint_io.restore.restore import ShardLocations, StateMismatch, restore
+from perdure.checkpoint_io.restore.restore import ShardLocations, StateMismatch, Untrusted, restore
 
 from ...warm import WarmPopen
 from ..restore.sample_values import Hostile, Mine
@@ -113,7 +112,7 @@ def test_a_dcp_checkpoint_needs_trust(tmp_path: Path) -> None:
         lambda trust: load(tmp_path, {"mine": None}, trust=trust),
         lambda trust: read_back(tmp_path, trust=trust),
     ):
-        with pytest.raises(NotTrusted, match="trust=True"):
+        with pytest.raises(Untrusted, match="trust=True"):
             read(False)
         read(True)
     target: dict[str, Any] = {"m": {"w": torch.zeros_like(FULL)}, "list": [torch.zeros(2), None], "mine": None}
@@ -176,9 +175,9 @@ def test_hostile_metadata_is_not_opened_without_trust(tmp_path: Path) -> None:
     folder.mkdir()
     (folder / DCP_METADATA).write_bytes(pickle.dumps(Hostile(made)))
     for path in (folder, tmp_path):
-        with pytest.raises(NotTrusted):
+        with pytest.raises(Untrusted):
             load(path, {"a": torch.zeros(1)})
-        with pytest.raises(NotTrusted):
+        with pytest.raises(Untrusted):
             read_back(path)
     assert not made.exists()
 

@@ -22,7 +22,7 @@ FILES = {
     "renamed.py": "from perdure import resilient as keep\n",
     "plain.py": "import torch\n",
     "says.py": "'''Unlike perdure.resilient this does nothing.'''\nimport os  # perdure\n",
-    "client.py": "from perdure.worker_runtime.trainers.nvrx import RankMonitorClient\n",
+    "client.py": "from perdure.integrations.nvrx.fault_tolerance import RankMonitorClient\n",
     "imports.py": "import os, lib.loop as loop\n",
     "lib/__init__.py": "",
     "lib/loop.py": "def run():\n    from .deep import (\n        nothing,\n        last,\n    )\n",

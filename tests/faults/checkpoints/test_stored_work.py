@@ -16,7 +16,7 @@ from perdure.protocol.checkpoints import SaveId
 
 def obstruct(round, step):
     '''Make this rank's shard fail, in a directory that is otherwise writable.'''
-    name = saving_name(SaveId(step, round.checkpointer.context.epoch, round.index))
+    name = saving_name(SaveId(step, round.checkpointer.context.attempt_id, round.index))
     Path(round.settings.save, name, f"__{round.rank}_0.distcp").mkdir(parents=True)
 """
 

@@ -211,7 +211,7 @@ train()
 
 
 CLIENT = """
-from perdure.worker_runtime.trainers.nvrx import RankMonitorClient
+from perdure.integrations.nvrx.fault_tolerance import RankMonitorClient
 client = RankMonitorClient()
 emit("entered")
 """

@@ -29,7 +29,7 @@ def train(round):
     start = round.checkpointer.restore(state) or 0
     if "FORGE" in os.environ and round.rank == 0:
         store = dist.TCPStore("127.0.0.1", int(os.environ["MASTER_PORT"]))
-        epoch = round.checkpointer.context.epoch
+        epoch = round.checkpointer.context.attempt_id
         store.set(f"perdure/replicas/{start + 2}-{epoch:x}-{round.index}/members", "1:unsigned ")
     dist.barrier()
     round.checkpointer.save(start + 2, state)

@@ -16,12 +16,10 @@ from ..harness import KITS, Job
 SET: dict[str, Any] = {
     "granularity": "rank",
     "active_world_size": 2,
-    "warm_spares": True,
     "min_world_size": 2,
     "world_size_multiple_of": 2,
     "world_size_divisor_of": 12,
     "inexact_data": "resize",
-    "relay_min_agents": 500,
     "max_iterations": 7,
     "max_rank_faults": 5,
     "num_in_job_restarts": 9,

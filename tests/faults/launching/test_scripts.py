@@ -106,7 +106,7 @@ def test_section_timeouts_apply_to_a_script_with_the_nvrx_client(launch: Callabl
     """Only the import differs from NVRx. Rank 0 sends no heartbeats and is not considered hung."""
     job = launch(
         """
-        from perdure.worker_runtime.trainers.nvrx import RankMonitorClient
+        from perdure.integrations.nvrx.fault_tolerance import RankMonitorClient
 
         client = RankMonitorClient()
         client.init_workload_monitoring()
@@ -207,7 +207,7 @@ def test_sigterm_reaches_the_scripts_own_handler(launch: Callable[..., Job]) -> 
 def test_a_hang_in_a_client_section_restarts_all_ranks(launch: Callable[..., Job]) -> None:
     job = launch(
         """
-        from perdure.worker_runtime.trainers.nvrx import RankMonitorClient
+        from perdure.integrations.nvrx.fault_tolerance import RankMonitorClient
 
         client = RankMonitorClient()
         client.init_workload_monitoring()

@@ -33,7 +33,7 @@ def die_after_preparation(round, step):
 
 
 def test_a_spare_has_the_ranks_modules_and_a_writer_and_has_not_run_the_function(launch, tmp_path):
-    """Only the function imports iniconfig and wave. `warm_spares` changes nothing."""
+    """Only the function imports iniconfig and wave."""
     source = """
         MODULES = ["iniconfig", "sched", "torch.utils.show_pickle", "wave"]
         report_when(lambda: "torch.utils.show_pickle" in sys.modules)
@@ -55,7 +55,7 @@ def test_a_spare_has_the_ranks_modules_and_a_writer_and_has_not_run_the_function
 
         train()
     """
-    spare = {"nproc": 2, "active_world_size": 1, "granularity": "rank", "respawn": False, "warm_spares": True}
+    spare = {"nproc": 2, "active_world_size": 1, "granularity": "rank", "respawn": False}
     job = launch(source, head=HEAD, torch=True, save=tmp_path / "save", save_interval=2, **spare)
     assert job.wait_end() == 0, job.output()
     first, second = (event.more for event in job.events("entered"))
@@ -64,7 +64,6 @@ def test_a_spare_has_the_ranks_modules_and_a_writer_and_has_not_run_the_function
     assert len(second["children"]) == 1
     assert job.wait_event("trained").more["children"] == second["children"]
     job.wait_log("checkpoint", "step 6 ")
-    assert job.output().count("warm_spares has no effect") == 1
 
 
 @pytest.mark.gpus(3)

@@ -11,18 +11,18 @@ from math import inf, nan
 import pytest
 import torch
 
-from perdure.protocol.messages.agent_rank import Enter
-from perdure.protocol.reports.model_hash import ModelHash
-from perdure.protocol.settings import Settings
-from perdure.worker_runtime.results.rerun_inputs import CannotReplay
-from perdure.worker_runtime.results.validation import Results
-from perdure.worker_runtime.trainers import rerun_state_machine as rerun
-from perdure.worker_runtime.trainers.rerun_state_machine import (
+from perdure.integrations.megatron import rerun_state_machine as rerun
+from perdure.integrations.megatron.rerun_state_machine import (
     RerunDataIterator,
     RerunDiagnostic,
     RerunErrorInjector,
     RerunMode,
 )
+from perdure.protocol.messages.agent_rank import Enter
+from perdure.protocol.reports.model_hash import ModelHash
+from perdure.protocol.settings import Settings
+from perdure.worker_runtime.results.rerun_inputs import CannotReplay
+from perdure.worker_runtime.results.validation import Results
 
 VALIDATE = RerunMode.VALIDATE_RESULTS
 

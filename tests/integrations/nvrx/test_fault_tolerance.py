@@ -16,7 +16,7 @@ from ...worker_runtime.harness import Rank, trainer
 
 HEAD = """
 import json
-from perdure.worker_runtime.trainers.nvrx import RankMonitorClient, RankMonitorClientError
+from perdure.integrations.nvrx.fault_tolerance import RankMonitorClient, RankMonitorClientError
 client = RankMonitorClient()
 def refused(call, *arguments):
     try:

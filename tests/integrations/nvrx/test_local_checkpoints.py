@@ -37,10 +37,10 @@ from perdure.checkpoint_io.api.store_commit import Committer
 from perdure.checkpoint_io.directory.commit import commit
 from perdure.checkpoint_io.format.directory_key import path_of
 from perdure.checkpoint_io.format.names import local_name
-from perdure.checkpoint_io.nvrx_local import LocalCheckpointManager
 from perdure.checkpoint_io.restore.restore import RestoreError
 from perdure.checkpoint_io.settings import CheckpointSettings
 from perdure.checkpoint_io.state.round_context import RoundContext
+from perdure.integrations.nvrx.local_checkpoints import LocalCheckpointManager
 from perdure.protocol.checkpoints import Resume, SaveEvent, SaveId, SaveReport, Tier, checkpoint_digest
 
 pytestmark = pytest.mark.slow
@@ -325,7 +325,10 @@ def test_replication_and_the_directory_come_from_the_job_settings(node: Callable
 
 
 def test_without_nvrx_the_error_names_the_extra() -> None:
-    script = "import sys; sys.modules['nvidia_resiliency_ext'] = None; import perdure.checkpoint_io.nvrx_local"
+    script = (
+        "import sys; sys.modules['nvidia_resiliency_ext'] = None\n"
+    script += "import perdure.integrations.nvrx.local_checkpoints"
+    )
     done = run_warm([sys.executable, "-W", "ignore", "-c", script])
     last = done.stderr.splitlines()[-1]
     assert last.startswith("ImportError: perdure's LocalCheckpointManager needs nvidia-resiliency-ext")
@@ -339,7 +342,7 @@ TRAINER = """
     from nvidia_resiliency_ext.checkpointing.async_ckpt.core import AsyncCallsQueue
     from nvidia_resiliency_ext.checkpointing.local.basic_state_dict import BasicTensorAwareStateDict
     import perdure
-    from perdure.checkpoint_io.nvrx_local import LocalCheckpointManager
+    from perdure.integrations.nvrx.local_checkpoints import LocalCheckpointManager
 
     class OnCpu(BasicTensorAwareStateDict):
         def __init__(self, state_dict):

@@ -14,6 +14,7 @@ from perdure.worker_runtime.training.boundary import fallback
 from perdure.worker_runtime.training.boundary.checkpoint_record import Committed, Record
 from perdure.worker_runtime.training.boundary.fallback import NativeCheckpoints
 from perdure.worker_runtime.training.boundary.training import FrameworkRound
+from perdure.worker_runtime.training.job_requests import ScriptRefused
 
 
 @pytest.fixture(autouse=True)
@@ -323,7 +324,7 @@ def test_perdures_checkpoint_wins_if_it_is_later_or_a_rollback_names_it():
 )
 def test_an_unreadable_checkpoint_and_a_bucket_are_refused(job, text):
     training = FrameworkRound(round_with(**job), "Toy", 0, MagicMock(), rescue=False)
-    with pytest.raises(ValueError, match=f"{text}, because of the engine"):
+    with pytest.raises(ScriptRefused, match=f"{text}, because of the engine"):
         training.begin_training("out", fallback="of the engine")
 
 

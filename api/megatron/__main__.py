@@ -2,7 +2,7 @@
 
 import sys
 
-from ..attach.runner import run
+from perdure.integrations.attach.runner import run
 
 
 def main(arguments: list[str]) -> None:
