@@ -38,7 +38,7 @@ def surface():
 
 def test_every_released_interface_still_exists(surface):
     gone = pinned(RELEASED) - surface
-    assert sorted(line for line in gone if not re.match("|".join(WITHDRAWN), line)) == []
+    assert sorted(line for line in gone if not any(re.match(each, line) for each in WITHDRAWN)) == []
 
 
 def test_every_change_is_pinned(surface):

@@ -26,9 +26,7 @@ def run(tmp_path):
 
 
 def test_the_history_is_shown(run, capsys):
-    with pytest.raises(SystemExit) as exit:
-        main(["inspect", str(run.path)])
-    assert exit.value.code == 0
+    assert main(["inspect", str(run.path)]) == 0
     assert capsys.readouterr().out == Mentions("failure 0", "failure 1")
 
 
