@@ -5,14 +5,17 @@ Megatron finds the saved version of a parameter group by its options, which incl
 
 Groups that differ only in their rates are paired in their order. A pairing decides only about a group's options,
 because the checkpoint has the moments by parameter.
+
+With that option, Bridge 0.7 also gives `optimizer.lr` to every group after a load. Here a group keeps its own rates.
 """
 
+import inspect
 import sys
 from collections import defaultdict
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
-from ....protocol.patching.patches import Call, Patches
+from ....protocol.patching.patches import Call, Patches, argument
 from ....worker_runtime import Round
 from ....worker_runtime.resume_check.check import current_check
 from ....worker_runtime.training.job_requests import refuse_script
@@ -26,6 +29,8 @@ LOADERS = {
 RATES = {"max_lr": "optimizer.lr", "min_lr": "optimizer.min_lr"}
 """The keys of a group, and the options from which most groups get them."""
 OVERRIDE = "scheduler.override_opt_param_scheduler"
+CHECKPOINTING = "megatron.bridge.training.checkpointing"
+OPTIONAL_INTERNALS = ("_restore_scheduler_runtime_overrides",)
 
 Group = dict[str, Any]
 
@@ -54,6 +59,29 @@ def follow_configured_rates(patches: Patches, round: Round, config: Any) -> None
         for name in names:
             if optimizer_class := getattr(sys.modules.get(module), name, None):
                 patches.intercept(optimizer_class, "load_state_dict", before_load)
+    keep_own_rates(patches, sys.modules.get(CHECKPOINTING))
+
+
+def keep_own_rates(patches: Patches, checkpointing: Any) -> None:
+    """Keep the rates of the groups that have their own, if this version of Bridge would overwrite them at a load."""
+    apply_override = getattr(checkpointing, "_restore_scheduler_runtime_overrides", None)
+    if apply_override is not None and "built_lr_bounds" not in inspect.signature(apply_override).parameters:
+        patches.wrap(checkpointing, "_restore_scheduler_runtime_overrides", _apply_to_default_groups)
+
+
+def _apply_to_default_groups(original: Callable[..., None], *args: Any, **kwargs: Any) -> None:
+    optimizer = argument(original, "optimizer", args, kwargs)
+    scheduler = argument(original, "scheduler", args, kwargs)
+    if optimizer is None or scheduler is None or getattr(optimizer, "is_stub_optimizer", False):
+        original(*args, **kwargs)
+        return
+    groups = [group for group in optimizer.param_groups if not group.get("default_config", True)]
+    # After `take_rates`, the loaded groups have the rates with which the script has built them.
+    own_rates = [{key: group[key] for key in RATES if key in group} for group in groups]
+    original(*args, **kwargs)
+    for group, rates in zip(groups, own_rates, strict=True):
+        group.update(rates)
+    scheduler.step(increment=0)
 
 
 def take_rates(built: list[Group], saved: list[Group], keys: Sequence[str]) -> str:

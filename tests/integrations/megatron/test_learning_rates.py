@@ -1,11 +1,13 @@
 """A Bridge training continues with another learning rate, and keeps its optimizer's state."""
 
 from functools import partial
+from types import SimpleNamespace
 
 import pytest
 
-from perdure.integrations.megatron.bridge.learning_rates import refuse_other_rates, take_rates
+from perdure.integrations.megatron.bridge.learning_rates import keep_own_rates, refuse_other_rates, take_rates
 from perdure.protocol.exit_codes import ExitCode
+from perdure.protocol.patching.patches import Patches
 from perdure.worker_runtime.training.job_requests import ScriptRefused
 
 from ...faults.operator_commands import begin, outcome
@@ -79,6 +81,24 @@ def test_without_the_override_another_rate_is_refused_with_the_fix(built, value)
 
 def test_a_megatron_that_matches_without_the_rates_decides_by_itself():
     assert refuse_other_rates([group(0.1)], [group(0.4)], ("wd_mult",)) is None
+
+
+def test_a_group_keeps_its_own_rate_where_bridge_would_overwrite_it():
+    groups = [group(0.4, default_config=True), group(0.8, min_lr=0.2, default_config=False)]
+    scheduled = []
+    scheduler = SimpleNamespace(step=lambda increment: scheduled.append([each["max_lr"] for each in groups]))
+
+    def overwrite(cfg, train_state, optimizer, scheduler):
+        for each in optimizer.param_groups:
+            each.update(max_lr=0.1, min_lr=0.01)
+        scheduler.step(increment=0)
+
+    bridge = SimpleNamespace(_restore_scheduler_runtime_overrides=overwrite)
+    with Patches() as patches:
+        keep_own_rates(patches, bridge)
+        bridge._restore_scheduler_runtime_overrides(None, None, SimpleNamespace(param_groups=groups), scheduler)
+    assert [each["min_lr"] for each in groups] == [0.01, 0.2]
+    assert scheduled[-1] == [0.1, 0.8]
 
 
 # ---- real jobs ------------------------------------------------------------------------------------------------
@@ -189,3 +209,16 @@ def test_a_later_job_with_another_rate_keeps_its_position_in_the_schedule_after_
     job = pretrain(options(train=skipping), script=SCRIPT)
     assert job.wait_end(DEADLINE_S) == 0, job.output()
     assert (resumed_from(job), weights(job)) == ([0, 6], lowered_after(6, train=skipping))
+
+
+@pytest.mark.fault
+@pytest.mark.xdist_group("bridge")
+@pytest.mark.release
+def test_a_group_keeps_its_own_rate_through_a_restart_of_bridge_0_7(pretrain, tmp_path):
+    set_rate(tmp_path / "home", HIGH)
+    given = options(faults=["kill:0:5"], train=SHORT, checkpoint={"save_interval": 3})
+    job = pretrain(given, script=SCRIPT, nproc=1, old="0.7")
+    assert job.wait_end(DEADLINE_S) == 0, job.output()[-6000:]
+    assert resumed_from(job)[1] > 0
+    assert {tuple(each["rates"]) for each in reports(job, "rates")} == {(HIGH, 2 * HIGH, HIGH)}
+    assert "another learning rate" not in job.output()
