@@ -189,6 +189,7 @@ class _TitanAdapter:
         else:
             patches.wrap(manager, "load", self._load)
             patches.wrap(manager, "save", self._own.save)
+            self._own.guard_purges(patches)
         patches.wrap(trainer, "should_continue_training", self._continues)
         for name in ("forward_backward_step", "forward_backward"):
             if hasattr(engine, name):

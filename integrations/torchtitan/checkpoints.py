@@ -80,6 +80,8 @@ class TitanCheckpoints:
         if not self.is_due(curr_step, last_step=last_step):
             return original(curr_step, last_step=last_step)
         is_awaited = not training.saves and (training.native.is_requested or training.round.must_save(curr_step))
+        if retain_interval := training.round.settings.save_retain_interval:
+            is_awaited = is_awaited or curr_step % retain_interval == 0  # only a committed milestone is spared
         with training.phases.saving():
             self._mark_unfinished(curr_step)
             if self._is_local:
@@ -91,6 +93,17 @@ class TitanCheckpoints:
                 self.wait()
                 training.native.commit(str(self._path(curr_step)), curr_step)
             return result
+
+    def guard_purges(self, patches: Patches) -> None:
+        """Let `keep_latest_k` spare the milestones and the last good checkpoint."""
+        queue = getattr(self._manager, "purge_queue", None)
+        if queue is not None and self._is_local:
+            patches.wrap(queue, "put", self._purge)
+
+    def _purge(self, original: Callable[..., None], item: object, *args: Any, **kwargs: Any) -> None:
+        """item: a checkpoint's path, or the object that ends the thread."""
+        if not isinstance(item, str) or not self._training.native.spares(item):
+            original(item, *args, **kwargs)
 
     def _mark_unfinished(self, step: int) -> None:
         """After a restart, torchtitan may overwrite a checkpoint, which must not look complete meanwhile."""

@@ -198,6 +198,8 @@ class NativeCheckpoints:
             self._check_loaded(set(self._of_all_ranks(step)))
         if self._round.rank != 0:
             return
+        # torchtitan deletes checkpoints before the round's first commit.
+        self.spared = DivergenceFile(record.path.parent, self._call).read_spared()
         record.initial = self._initial or record.initial
         if self.chosen is not None:
             report_checkpoint(step)
