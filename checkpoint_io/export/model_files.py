@@ -38,6 +38,7 @@ class Description(msgspec.Struct, frozen=True):
     omitted: the tensors that the loader recreates, such as tied weights.
     objection: why the framework could not load an export.
     tokenizer: the entry with the files of the tokenizer or processor. Empty if there is none.
+    best_checkpoint: the framework's checkpoint whose model is the result of the training, which has ended here.
     """
 
     format: int = FORMAT
@@ -47,6 +48,7 @@ class Description(msgspec.Struct, frozen=True):
     objection: str = ""
     tokenizer: str = ""
     why_no_tokenizer: str = "an earlier release of perdure has saved the checkpoint"
+    best_checkpoint: str = ""
 
 
 class OutputFile(NamedTuple):
@@ -58,11 +60,15 @@ class OutputFile(NamedTuple):
 
 
 class Export(NamedTuple):
-    """files: in the order of writing, with the index last. summary, notes: lines for the user."""
+    """files: in the order of writing, with the index last. summary, notes: lines for the user.
+
+    best_checkpoint: see `Description`.
+    """
 
     files: list[OutputFile]
     summary: str
     notes: list[str]
+    best_checkpoint: str
 
 
 def plan_export(source: Source, entry: str | None, dtype: str | None, shard_bytes: int) -> Export:
@@ -110,7 +116,7 @@ def plan_export(source: Source, entry: str | None, dtype: str | None, shard_byte
         total = sum(each.nbytes for each in tensors)
         files.append(_json_file(INDEX, {"metadata": {"total_size": total}, "weight_map": homes}))
     summary = f"{counted(len(tensors), 'tensor')} of {selection.entry or '.'!r}"
-    return Export(files, summary, notes)
+    return Export(files, summary, notes, description.best_checkpoint)
 
 
 def _decoded(text: str) -> Description:

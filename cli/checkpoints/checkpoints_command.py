@@ -400,19 +400,24 @@ def do_export(args: argparse.Namespace, directories: TierDirectories) -> ExitCod
                 f"{directory} was not written by perdure: its {DCP_METADATA} is a pickle, and reading it runs code "
                 "chosen by its writer. If you trust the writer, add --trust"
             )
-        export(args, directory, resume, to)
+        is_named = args.step is not None or is_single_checkpoint(directories)
+        export(args, directory, resume, to, is_named=is_named)
     return ExitCode.COMPLETED
+
+
+def is_single_checkpoint(directories: TierDirectories) -> bool:
+    return directories.save is not None and (files_of(directories.save) / DCP_METADATA).exists()
 
 
 def checkpoint_to_export(
     step: int | None, directories: TierDirectories
 ) -> AbstractContextManager[tuple[Location, Resume | None]]:
-    if directories.save is not None and ((directory := files_of(directories.save)) / DCP_METADATA).exists():
+    if directories.save is not None and is_single_checkpoint(directories):
         if step is not None and directories.save.name != committed_name(step):
             raise CommandError(
                 f"{directories.save} is a single checkpoint, and is not that of step {step}; leave out --step"
             )
-        return nullcontext(exporting.committed(directory))
+        return nullcontext(exporting.committed(files_of(directories.save)))
     rows = select_rows(directories, step)
     newest = exporting.newest_row(rows)
     if step is None:
@@ -434,14 +439,19 @@ def checkpoint_to_export(
     return exporting.opened(row)
 
 
-def export(args: argparse.Namespace, directory: Location, resume: Resume | None, to: Location) -> None:
+def export(
+    args: argparse.Namespace, directory: Location, resume: Resume | None, to: Location, *, is_named: bool
+) -> None:
+    """is_named: the user has chosen this checkpoint."""
     from ...checkpoint_io.export.model_files import plan_export
     from ...checkpoint_io.export.selection import ExportError
     from ...checkpoint_io.export.sources import TorchSource, VerifiedSource
 
     try:
         source = TorchSource(directory) if resume is None else VerifiedSource(directory, resume, args.rank)
-        files, summary, notes = plan_export(source, args.entry, args.dtype, args.max_shard_size)
+        files, summary, notes, best = plan_export(source, args.entry, args.dtype, args.max_shard_size)
+        if best and resume is not None and not is_named:
+            exporting.refuse_unless_best(resume.save.step, best)
         total = sum(file.size for file in files)
         with (
             storage(to).new_directory() as write,

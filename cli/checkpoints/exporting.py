@@ -17,6 +17,7 @@ from ...checkpoint_io.storage.commits.copy_source import Progress
 from ...checkpoint_io.storage.commits.found import FoundKind
 from ...checkpoint_io.storage.location import Location
 from ...protocol.checkpoints import Resume, Tier
+from ...protocol.host.text import printable
 from ..options import byte_count
 from ..printing import CommandError
 from .listing import Row, last_good, left_behind
@@ -94,6 +95,16 @@ def refuse_diverged(row: Row, rows: Sequence[Row]) -> None:
     if good_step is not None:
         fix = f"export the last good checkpoint with --step {good_step}; {fix}"
     raise CommandError(f"{problem}: {fix}")
+
+
+def refuse_unless_best(step: int, best_checkpoint: str) -> None:
+    """Raise CommandError if the result of a training that has ended at `step` is the model of another step."""
+    best_step = best_checkpoint.rpartition("checkpoint-")[2]
+    if best_step.isdecimal() and int(best_step) != step:
+        raise CommandError(
+            f"the training has load_best_model_at_end, so its result is {printable(best_checkpoint)}, and not step "
+            f"{step}: use that directory, or pass --step {best_step}; to export the last step, pass --step {step}"
+        )
 
 
 def committed(directory: Location) -> tuple[Location, Resume | None]:

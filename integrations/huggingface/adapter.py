@@ -29,7 +29,7 @@ from ...worker_runtime.training.state.state import bucket_layouts
 from .changes import trainer_changes
 from .data import TrainerData
 from .evaluation import EvaluationLoaders
-from .export import export_entries
+from .export import export_entries, with_best
 from .generations import generations_of, restore_generations
 from .level import further_state, obstacle_to_restore
 from .native import TrainerCheckpoints
@@ -271,7 +271,12 @@ class _TrainerAdapter:
         loss, flos = progress.pop("sums")
         progress |= {"loss": loss.item(), "flos": flos, "random": random}
         progress["state"] = json.dumps(dataclasses.asdict(state))
-        return {**self._without_frozen(objects), "trainer": SavedProgress(progress), **self._export}
+        export = self._export
+        if self._trainer.args.load_best_model_at_end and (
+            progress["has_ended"] or state.global_step >= state.max_steps
+        ):
+            export = with_best(export, state.best_model_checkpoint)
+        return {**self._without_frozen(objects), "trainer": SavedProgress(progress), **export}
 
     def work_after(self, step: int) -> LongWork:
         """Follow the schedule of the trainer's `DefaultFlowCallback`."""

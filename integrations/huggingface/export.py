@@ -36,6 +36,14 @@ def export_entries(model: Any, tokenizer: Callable[[], StoredTokenizer]) -> dict
     return {ENTRY: description, **stored.entries}
 
 
+def with_best(entries: dict[str, object], best_checkpoint: str | None) -> dict[str, object]:
+    """Add the trainer's checkpoint that replaces the last step's model, as with `load_best_model_at_end`."""
+    if best_checkpoint is None or ENTRY not in entries:
+        return entries
+    description = json.loads(str(entries[ENTRY])) | {"best_checkpoint": best_checkpoint}
+    return entries | {ENTRY: json.dumps(description, sort_keys=True)}
+
+
 def _json_value(value: Any) -> object:
     return sorted(value) if value.__class__ is set else str(value)
 

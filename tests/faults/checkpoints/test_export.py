@@ -82,6 +82,27 @@ def test_frameworks(script, monkeypatch, framework, ranks, options, source):  # 
     check(run.folder, source)
 
 
+BEST = """
+import contextlib, io
+with contextlib.redirect_stderr(io.StringIO()) as said:
+    assert main(["checkpoints", "export", "--save", "saved", "default"]) == 1
+assert "out/checkpoint-2, and not step 4: use that directory, or pass --step 2" in said.getvalue(), said.getvalue()
+assert not Path("default").exists()
+same(export("best", "--step=2"), load_file("work/out/checkpoint-2/model.safetensors"))
+same(export("last", "--step=4"), load_file("work/out/checkpoint-4/model.safetensors"))
+assert main(["checkpoints", "export", "--save", str(max(Path("saved").glob("iter_*"))), "single"]) == 0
+"""
+
+
+def test_the_last_step_does_not_pass_for_the_best_model(script, monkeypatch):  # noqa: F811
+    """The metric is the loss, which falls, so the first evaluation is the best."""
+    monkeypatch.setenv("HF_HUB_OFFLINE", OFFLINE["HF_HUB_OFFLINE"])
+    args = {"max_steps": 4, "eval_strategy": "steps", "eval_steps": 2, "save_steps": 2}
+    run = script("huggingface", 1, args=args | {"load_best_model_at_end": True, "greater_is_better": True})
+    run.run_job({}, save_interval=100)
+    check(run.folder, BEST)
+
+
 TOKENIZER = """
 from transformers import AutoTokenizer
 for step in map(int, (path.name.removeprefix("iter_") for path in Path("saved").glob("iter_*"))):
