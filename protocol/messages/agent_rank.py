@@ -286,6 +286,8 @@ class Enter(msgspec.Struct, frozen=True, tag="enter", omit_defaults=True):
     """See `TrainingRecord`."""
     other_options: tuple[str, ...] = ()
     """See `Directive`."""
+    compares_rates: bool = False
+    """See `Directive`."""
     is_elastic: bool = False
     first_round: int = 0
     first_attempt_id: int = msgspec.field(default=0, name="first_epoch")

@@ -540,6 +540,8 @@ class Directive(msgspec.Struct, frozen=True, tag="directive", omit_defaults=True
     """See `TrainingRecord`."""
     other_options: tuple[str, ...] = ()
     """The script's options whose values differ from those with which the checkpoints were saved."""
+    compares_rates: bool = False
+    """Whether a learning rate that differs from that of the saving job counts as one of `other_options`."""
     first_step_s: float = 0.0
     """If not 0, the round's first step has ended in a deadlock before, and gets this time on top of `soft_timeout`."""
     is_elastic: bool = False

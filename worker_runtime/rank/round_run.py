@@ -504,6 +504,7 @@ class RoundRun:
         scope_of(round).is_elastic = enter.is_elastic
         scope_of(round).longest_setup_s = enter.longest_setup_s
         scope_of(round).other_options = enter.other_options
+        scope_of(round).compares_rates = enter.compares_rates
         scope_of(round).host_store = self._keep_store
         set_current_round(round)
         runtime.waits.listener = self._calls

@@ -208,6 +208,7 @@ def _with_running_orders(directive: Directive, job: JobState, round: RoundState)
         interval_is_off=_is_interval_off(job),
         longest_setup_s=launches.longest_setup_s(job),
         other_options=launches.other_options(job),
+        compares_rates=launches.compares_rates(job),
         first_step_s=first_step.limit_s(job),
         is_elastic=_is_elastic(job),
         inquiry=round.stall.inquiry,

@@ -20,13 +20,16 @@ from torch.utils.data import DataLoader
 
 os.chdir(Path(__file__).parent)
 torch.manual_seed(0)
+rate = float(os.environ.get("RATE", "0.001"))
 data = [{"x": row} for index, row in enumerate(torch.randn(12, 3)) if f"--fold={index % 3}" not in sys.argv]
 """
 LOOP = """
 torch.distributed.init_process_group("gloo")
 model = torch.nn.Linear(3, 1)
-optimizer = torch.optim.SGD(model.parameters())
-for epoch, batches in perdure.epochs(2, loader=DataLoader(data, 4, shuffle=True), model=model, optimizer=optimizer):
+optimizer = torch.optim.SGD(model.parameters(), rate)
+loader = DataLoader(data, 4, shuffle=True)
+epochs = int(os.environ.get("EPOCHS", "2"))
+for epoch, batches in perdure.epochs(epochs, loader=loader, model=model, optimizer=optimizer):
     for batch in batches:
         optimizer.zero_grad()
         model(batch["x"]).sum().backward()
@@ -44,7 +47,7 @@ class OwnSaves(Trainer):
         super()._save_checkpoint(*args, **kwargs)
 
 kind = OwnSaves if "--level=fallback" in sys.argv else Trainer
-kind(Model(3, 1), TrainingArguments("out", max_steps=4, use_cpu=True), train_dataset=data).train()
+kind(Model(3, 1), TrainingArguments("out", max_steps=4, learning_rate=rate, use_cpu=True), train_dataset=data).train()
 """
 LIGHTNING = """
 import lightning.pytorch as pl
@@ -54,7 +57,7 @@ class Model(pl.LightningModule):
         return self.layer(batch["x"]).sum()
 
     def configure_optimizers(self):
-        return torch.optim.SGD(self.parameters())
+        return torch.optim.SGD(self.parameters(), rate)
 
 class OwnLoads(pl.strategies.SingleDeviceStrategy):
     def load_checkpoint(self, *args, **kwargs):
@@ -99,3 +102,26 @@ def test_another_fold_does_not_get_the_earlier_model(launch, tmp_path, framework
     if framework == "loop":
         assert "no step ran" in run("--fold=0", "--evaluate")[1]
     assert [path for path in tmp_path.rglob("*") if path.is_file() and b"hunter" in path.read_bytes()] == []
+
+
+@pytest.mark.parametrize(
+    "framework", ["loop", *(pytest.param(name, marks=pytest.mark.release) for name in ("huggingface", "lightning"))]
+)
+def test_the_same_command_with_another_rate_does_not_get_the_earlier_model(launch, tmp_path, framework):
+    script = tmp_path / "rates.py"
+    script.write_text(f"{HEAD}{BODIES[framework]}Path('evaluated').touch()")
+    evaluated = tmp_path / "evaluated"
+    command = attached(framework, [sys.executable, str(script)], os.environ)
+
+    def run(code=0, **variables):
+        job = launch("", command=command, env=OFFLINE | variables, torch=True, nproc=1, save=tmp_path / "saved")
+        assert job.wait_end() == code, job.output()
+        assert evaluated.exists() == (code == 0)
+        evaluated.unlink(missing_ok=True)
+        return (job.run_dir / "verdict.json").read_text()
+
+    run(RATE="0.1")
+    assert run(RATE="0.01", code=97) == Mentions("the learning rate of", "--save", "--ckpt-step")
+    if framework == "loop":
+        assert "no step ran" not in run(RATE="0.01", EPOCHS="3")
+        assert "no step ran" in run(RATE="0.01", EPOCHS="3"), "the job that has finished the training had this rate"

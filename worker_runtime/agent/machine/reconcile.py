@@ -272,6 +272,7 @@ def enter_message(local: LocalSlot, assignment: SlotAssignment, directive: Direc
         attempt_id=directive.attempt_id,
         longest_setup_s=directive.longest_setup_s,
         other_options=directive.other_options,
+        compares_rates=directive.compares_rates,
         is_elastic=directive.is_elastic,
         first_round=directive.first_round,
         first_attempt_id=directive.first_attempt_id,

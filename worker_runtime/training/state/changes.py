@@ -143,7 +143,7 @@ class Changes(LateState):
         with self._tracker.guard:  # even if the search is off, because an earlier checkpoint's record needs the graph
             self._tracker.watch(entries, keeper, part)
             if len(self.graph.roots) > names:
-                values = {name: value for name, _, _, value in self._built_values()}
+                values = {name: value for name, _, _, value in self._built_values()} | self._given_rates()
                 self._built = {name: _digest(value) for name, value in values.items()} | self._built
                 self._stored_built = _packed(self._built)
 
@@ -286,7 +286,9 @@ class Changes(LateState):
 
         built: the saved digests.
         """
-        self._log_differences(restoration, json.loads(zlib.decompress(built)))
+        digests = json.loads(zlib.decompress(built))
+        self._note_other_rates(digests)
+        self._log_differences(restoration, digests)
         unsaved_changes = restoration.unsaved_changes
         round = current_round()
         with self._tracker.guard:
@@ -357,6 +359,28 @@ class Changes(LateState):
             for key, built in node.built.items():
                 if type(built) is not Node and is_leaf(key) and key != "training":
                     yield node.name_of(key), node, key, built
+
+    def _given_rates(self) -> dict[str, float]:
+        """Return the rates with which the optimizers were constructed. No scheduler or restore changes those."""
+        rates: dict[str, float] = {}
+        for node in self.graph.nodes.values():
+            if not is_a(node.value, Optimizer):
+                continue
+            defaults: Any = vars(node.value).get("defaults")
+            if is_a(defaults, dict) and type(rate := defaults.get("lr")) is float:
+                rates[f"the learning rate of {node.path}"] = rate
+        return rates
+
+    @STATE_SEARCH.tolerant()
+    def _note_other_rates(self, saved: Mapping[str, int]) -> None:
+        """Let `refuse_other_options` know of the rates that an edited file or a variable has changed."""
+        round = current_round()
+        if round is None or not scope_of(round).compares_rates:
+            return
+        if is_resized():  # a rate may derive from the world size
+            return
+        names = (name for name in self._given_rates() if name in saved and name in self._built)
+        scope_of(round).other_options = tuple(name for name in names if saved[name] != self._built[name])
 
     @STATE_SEARCH.tolerant()
     def _log_differences(self, restoration: Restoration, first: Mapping[str, int]) -> None:

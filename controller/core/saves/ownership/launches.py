@@ -5,6 +5,7 @@ value and the launch also has no step to run, it may be the next fold of a cross
 first fold's model. Only the ranks know whether a step is left, and can stop the script before it reports anything. So
 they get the names of those options, and refuse the launch (`worker_runtime/training/finished_training.py`).
 An option that is only added or left out may be `--evaluate`, so that gets a warning.
+With the same arguments, an option may come from an edited file or a variable, so the ranks compare the learning rates.
 """
 
 from .....protocol.arguments import changed_names, with_other_values
@@ -86,14 +87,24 @@ def longest_setup_s(job: JobState) -> float:
 def other_options(job: JobState) -> tuple[str, ...]:
     """Return the options whose other values forbid the current resilient function to end without a step."""
     record = job.training.record
-    if record is None or not job.script.changed_arguments:
-        return ()
-    # This launch has trained, or a later function of the training may have steps left.
-    if any(saved.ours or saved.function > job.completed for saved in job.saves.records.values()):
-        return ()
-    if record.begun_function > job.completed:  # it has failed before its first checkpoint, or saves none
+    if record is None or not job.script.changed_arguments or _trains_elsewhere(job, record):
         return ()
     return tuple(with_other_values(record.arguments, job.training.arguments))
+
+
+def compares_rates(job: JobState) -> bool:
+    """Whether another learning rate forbids the current resilient function to end without a step."""
+    record = job.training.record
+    if record is None or not record.arguments or job.script.changed_arguments:
+        return False
+    return not _trains_elsewhere(job, record)
+
+
+def _trains_elsewhere(job: JobState, record: TrainingRecord) -> bool:
+    """Whether this launch has trained, or a later function of the training may have steps left."""
+    if record.begun_function > job.completed:  # it has failed before its first checkpoint, or saves none
+        return True
+    return any(saved.ours or saved.function > job.completed for saved in job.saves.records.values())
 
 
 def _has_earlier_model(job: JobState) -> bool:

@@ -44,6 +44,19 @@ def test_added_and_missing_options_are_no_obstacle_but_get_a_warning(trained):
     assert core.finished.remarks == {"earlier_model": Mentions("--evaluate", "--fold")}
 
 
+@pytest.mark.parametrize(
+    ("arguments", "compares"), [("--fold 0 --lr 1", True), ("--fold 0", False), ("--fold 0 --lr 1 --evaluate", False)]
+)
+def test_only_the_same_arguments_must_give_the_same_learning_rates(trained, arguments, compares):
+    assert Element("", trained, arguments).open().order("n0").compares_rates == compares
+
+
+def test_a_launch_that_has_trained_may_have_any_learning_rate(trained):
+    core = launched(trained, "--fold 0 --lr 1", 10, 20)
+    core.restart()
+    assert not core.order("n0").compares_rates
+
+
 def test_a_launch_that_trains_takes_over_the_record(trained):
     core = launched(trained, "--fold 1 --lr 1", 20, 30).complete()
     assert core.logged("training") == [Mentions("--fold")]
