@@ -177,7 +177,7 @@ def test_only_hand_written_loops_need_the_inference_of_steps() -> None:
 
 @shares_parsed_files
 def test_protocol_host_imports_no_other_perdure_module() -> None:
-    allowed = sys.stdlib_module_names | {"msgspec"}
+    allowed = sys.stdlib_module_names | {"msgspec", "psutil", "rich"}
     wrong = [
         f"{name_of(path)} imports {module}"
         for path in files_of("protocol/host")
@@ -446,6 +446,11 @@ def test_agent_controller_and_commands_never_import_torch(folder: str) -> None:
 def test_importing_the_runtime_does_not_import_torch() -> None:
     """The trainer decides when to import torch, so a hot spare loads only what its script needs."""
     assert loaded_by("import perdure.worker_runtime", "torch", "numpy", "trio") == []
+
+
+@pytest.mark.parametrize("module", ["cli.main", "worker_runtime.rank.entry"])
+def test_the_help_and_the_ranks_start_without_slow_libraries(module: str) -> None:
+    assert loaded_by(f"import perdure.{module}", "cryptography", "psutil", "rich.console") == []
 
 
 def test_file_names_are_portable() -> None:
