@@ -160,7 +160,7 @@ def _run(argv: Sequence[str] | None) -> int:
     if unknown and not unknown[0].startswith("-") and getattr(args, "named_job", "") is None:
         args.named_job = unknown.pop(0)  # argparse misses it after an option, as in `drain n1 --no-wait RUN_DIR`
     if unknown:
-        (parsers[chosen] if chosen else parser).refuse(unknown, words)
+        (parsers[chosen] if chosen else parser).refuse(unknown)
     args.own_words = words[: len(words) - len(getattr(args, "program", ()))]  # for errors that suggest another line
     # These are not imported before the signal handlers are installed.
     from ..controller.journal.outages import RunDirectoryOutage

@@ -16,10 +16,10 @@ from ..protocol.host.text import USER_TEXT_LIMIT, excerpt
 from .short_help import ShortHelp
 
 TORCHRUN: dict[str, str] = {
-    "nproc-per-node": "write --nproc {value}",
-    "nnodes": "write --agents {value}",
-    "max-restarts": "write --num-in-job-restarts {value}; training progress resets that count",
-    "local-addr": "write --advertise {value}",
+    "nproc-per-node": "use --nproc",
+    "nnodes": "use --agents",
+    "max-restarts": "use --num-in-job-restarts; training progress resets that count",
+    "local-addr": "use --advertise",
     **dict.fromkeys(("tee", "redirects", "log-dir", "local-ranks-filter", "role"), "pass it to `perdure run`"),
 }
 """Advice for torchrun options in commands other than `perdure run`, which accepts them all."""
@@ -99,33 +99,11 @@ class Parser(argparse.ArgumentParser):
         usage = self.format_usage()
         self.exit(ExitCode.USAGE, f"{usage}{self.prog}: {excerpt(message, USER_TEXT_LIMIT)}\n")
 
-    def refuse(self, unknown: Sequence[str], words: Sequence[str]) -> NoReturn:
-        """Exit with one error that covers all `unknown` options. `words` is the whole command line."""
+    def refuse(self, unknown: Sequence[str]) -> NoReturn:
+        """Exit with one error for the words that argparse has left over."""
         known = list(self._option_string_actions)
-        flags = [word for word in unknown if word.startswith("-")] or list(unknown)
-        if any(action.nargs == argparse.REMAINDER for action in self._actions):
-            flags = list(dict.fromkeys([*flags, *self._before_the_program(words[1:], known)]))
-        self.error("; ".join(unknown_option_message(flag, words, known) for flag in flags))
-
-    def _before_the_program(self, words: Sequence[str], known: Sequence[str]) -> list[str]:
-        """Return the unknown options that precede the user's program on the command line.
-
-        argparse misses some, because it mistakes the value of the first unknown option for the program.
-        """
-        found: list[str] = []
-        at = 0
-        while at < len(words) and words[at].startswith("-") and words[at] != "--":
-            flag, given, _ = words[at].partition("=")
-            name = flag.lstrip("-").replace("_", "-")
-            if flag not in known:
-                found.append(words[at])
-            meant = flag if flag in known else nearest("--" + name, known)
-            takes_value = name in TORCHRUN
-            if meant is not None and not takes_value:
-                takes_value = self._option_string_actions[meant].nargs != 0
-            has_value = takes_value and not given and at + 1 < len(words) and not words[at + 1].startswith("-")
-            at += 2 if has_value else 1
-        return found
+        flags = [word for word in unknown if word.startswith("-")] or unknown
+        self.error("; ".join(_unknown_option_message(flag, known) for flag in flags))
 
 
 def positive_integer(text: str) -> int:
@@ -151,17 +129,14 @@ def nearest(name: str, known: Iterable[str], similarity: float = 0.6) -> str | N
     return found[0] if found else None
 
 
-def unknown_option_message(word: str, words: Sequence[str], known: Sequence[str]) -> str:
-    """Return the error message for the unknown option `word`, given the command line and the valid options."""
+def _unknown_option_message(word: str, known: Sequence[str]) -> str:
+    """Return the error message for the unknown option `word`, given the valid options."""
     if not word.startswith("-"):
         return f"unexpected argument {word}; see --help"
-    flag, given, value = word.partition("=")
-    after = words[words.index(word) + 1 :] if word in words else ()
-    if not given and after and not after[0].startswith("-"):
-        value = after[0]
+    flag = word.partition("=")[0]
     name = flag.lstrip("-").replace("_", "-")
     if name in TORCHRUN:
-        return f"{flag} is an option of torchrun: {TORCHRUN[name].format(value=value or 'N')}"
+        return f"{flag} is an option of torchrun: {TORCHRUN[name]}"
     if name.startswith("ft-") and "--ft-cfg-path" not in known:
         return f"{flag} is an option of ft_launcher: pass it to `perdure run`"
     meant = nearest("--" + name, known)

@@ -71,7 +71,7 @@ def test_a_bad_command_line_is_a_usage_error(words: list[str], capsys: pytest.Ca
         ("controller --tee 3", "--tee is an option of torchrun: pass it to `perdure run`"),
         ("controller --ft-log-level=INFO", "--ft-log-level is an option of ft_launcher: pass it to `perdure run`"),
         ("run --ft-log-levl=INFO t.py", "unknown option --ft-log-levl; did you mean --ft-log-level?"),
-        ("controller --max-restarts 3", "--max-restarts is an option of torchrun: write --num-in-job-restarts 3"),
+        ("controller --max-restarts 3", "--max-restarts is an option of torchrun: use --num-in-job-restarts;"),
         ("run --soft-timout 3 -- python t.py", "unknown option --soft-timout; did you mean --soft-timeout?"),
         ("run --nprocs 3 -- python t.py", "unknown option --nprocs; did you mean --nproc?"),
         ("controller --agent 3", "unknown option --agent; did you mean --agents?"),
@@ -104,16 +104,6 @@ def test_options_after_the_program_belong_to_the_program(capsys: pytest.CaptureF
     assert "--nprok" in said
     assert "--lr" not in said
     assert "--nnodes" not in said
-
-
-def test_all_unknown_options_are_reported_together(capsys: pytest.CaptureFixture[str]) -> None:
-    line = "run --nproc 2 --nprok 3 --run-pth --no-plain --xyzzy=x --jov 4 python t.py --nprok 5 --lr 3"
-    with pytest.raises(SystemExit):
-        main(line.split())
-    *_, said = capsys.readouterr().err.splitlines()
-    assert [part for part in ("--nprok", "--run-pth", "--xyzzy", "--jov") if part not in said] == []
-    assert said.count("--nprok") == 1
-    assert "--lr" not in said
 
 
 def test_the_public_names_are_listed_and_nothing_heavy_is_loaded_for_it() -> None:
