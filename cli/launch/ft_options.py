@@ -13,6 +13,7 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any, cast
 
+from ...protocol.config.documents import SAVE_AS_UTF8
 from ...protocol.host.text import counted
 from ...protocol.settings import LEAVE_SHARE, Settings
 from .. import configuration
@@ -313,6 +314,9 @@ def read_section(path: Path) -> dict[str, object] | None:
         section = _find_section(yaml.safe_load(data))
     except OSError as error:
         raise refusal(str(path), f"the file must be readable: {error.strerror}", "correct --ft-cfg-path") from None
+    except yaml.reader.ReaderError as error:
+        rule = f"the file must be text in UTF-8, but at position {error.position} it is not: {error.reason}"
+        raise refusal(str(path), rule, SAVE_AS_UTF8) from None
     except RecursionError:
         raise refusal(str(path), too_large, fix) from None
     except (

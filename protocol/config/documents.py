@@ -27,6 +27,8 @@ MAX_WORD = 1000
 """The maximum length of a number or an unquoted key."""
 PIPE_TIMEOUT_S = 10.0
 
+SAVE_AS_UTF8 = "save it as UTF-8"
+
 
 class BadDocument(ValueError):
     """A file cannot be used. `rule` states what is required, and `fix` what to do. Each is one printable line."""
@@ -38,7 +40,7 @@ class BadDocument(ValueError):
 
 
 def read_text(path: Path, *, pipes: bool = False) -> str:
-    """Return the text of a file in UTF-8, UTF-16 or UTF-32, with any line ending. Raises OSError and BadDocument.
+    """Return the text of a file in UTF-8, with any line ending. Raises OSError and BadDocument.
 
     `pipes` also allows a pipe, which suits only a file that is read once.
     """
@@ -52,11 +54,13 @@ def read_text(path: Path, *, pipes: bool = False) -> str:
         data = _read_bytes(descriptor)
     finally:
         os.close(descriptor)
+    if b"\0" in data:  # UTF-16 without a byte order mark would pass for UTF-8
+        raise BadDocument("the file must be UTF-8, but it has null bytes, as UTF-16 and UTF-32 do", SAVE_AS_UTF8)
     try:
-        text = data.decode(json.detect_encoding(data))
+        text = data.decode("utf-8-sig")
     except UnicodeDecodeError as error:
-        line = data.count(b"\n", 0, error.start) + 1
-        raise BadDocument(f"the file must be Unicode text, but line {line} is not", "save it as UTF-8") from None
+        line = error.object.count(b"\n", 0, error.start) + 1
+        raise BadDocument(f"the file must be UTF-8, but line {line} is not", SAVE_AS_UTF8) from None
     return text.replace("\r\n", "\n").replace("\r", "\n")
 
 
@@ -82,8 +86,8 @@ _TOKEN = re.compile(
 )
 
 
-def _checked(text: str) -> str:
-    """Return TOML or JSON `text` without a byte order mark. Raises BadDocument if it exceeds a limit."""
+def _check_limits(text: str) -> None:
+    """Raise BadDocument if TOML or JSON `text` exceeds a limit."""
     depth = dots = 0
     for token in _TOKEN.finditer(text):
         kind = token.lastgroup
@@ -93,13 +97,13 @@ def _checked(text: str) -> str:
             raise BadDocument(f"tables and lists must not be nested more than {MAX_DEPTH} deep", _WRONG_FILE)
         if kind == "word" and len(token[0]) > MAX_WORD:
             raise BadDocument(f"a number or key must not be longer than {MAX_WORD} characters", _WRONG_FILE)
-    return text.lstrip("\ufeff")
 
 
 def parse_json(text: str) -> Any:
     """Parse JSON. Raises BadDocument."""
+    _check_limits(text)
     try:
-        return msgspec.json.decode(_checked(text))
+        return msgspec.json.decode(text)
     except msgspec.MsgspecError as error:
         raise BadDocument(f"the file must be valid JSON: {excerpt(str(error))}", "correct it") from None
 
@@ -109,7 +113,7 @@ def parse_toml(text: str, advise: Callable[[str, str], str]) -> dict[str, Any]:
 
     If an invalid line still shows its key and its value, `advise` receives both and returns the fix.
     """
-    text = _checked(text)
+    _check_limits(text)
     try:
         return tomllib.loads(text)
     except ValueError as error:

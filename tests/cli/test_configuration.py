@@ -233,7 +233,7 @@ def test_invalid_files_are_refused(tmp_path: Path, toml: str, words: str) -> Non
 def test_a_binary_file_is_refused(tmp_path: Path) -> None:
     (tmp_path / "perdure.toml").write_bytes(b"\xff\xfe\x00")
     (found,) = errors(tmp_path)
-    assert "the file must be Unicode text" in found
+    assert "the file must be UTF-8" in found
 
 
 def test_a_directory_in_place_of_the_file_is_refused(tmp_path: Path) -> None:

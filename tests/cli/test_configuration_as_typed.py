@@ -14,6 +14,7 @@ from hypothesis import strategies as st
 
 from perdure.cli.chaos_plan import BadPlan, FaultLine, read_plan
 from perdure.cli.configuration import NAMES, add_arguments, load
+from perdure.cli.launch.ft_options import read_section
 from perdure.cli.main import main
 from perdure.controller.journal.limits_file import NAME, LimitsFile
 from perdure.protocol.config import documents
@@ -89,7 +90,7 @@ def test_every_source_refuses_an_ambiguous_or_impossible_value(tmp_path, name, t
         assert [each.knobs for each in refusal(tmp_path, *source).violations] == [(name,)], source
 
 
-@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-be", "utf-32"])
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig"])
 @pytest.mark.parametrize("newline", ["\r\n", "\r"])
 def test_files_are_read_in_the_encodings_of_editors(tmp_path, encoding, newline):
     def saved(text):
@@ -106,6 +107,29 @@ def test_files_are_read_in_the_encodings_of_editors(tmp_path, encoding, newline)
     (tmp_path / NAME).write_bytes(saved(json.dumps({"learned_limits": [entry]}, indent=1)))
     (learned,) = LimitsFile(tmp_path, pytest.fail).read()
     assert learned.limits == {"step": 120, "rank_heartbeat_timeout": 9}
+
+
+@pytest.mark.parametrize(
+    ("encoding", "cause"), [("utf-16", "UTF-16"), ("utf-16-be", "UTF-16"), ("utf-32", "UTF-32"), ("latin-1", "line 2")]
+)
+def test_another_encoding_is_refused_with_its_cause(tmp_path, capsys, encoding, cause):
+    path = tmp_path / NAME
+    path.write_text("seed = 1\n# caf\u00e9\n", encoding)
+    for command in (["slurm", f"--config={path}", "--", "true"], ["chaos", f"--run-dir={tmp_path}", str(path)]):
+        assert main(command) == 78
+        (line,) = capsys.readouterr().err.splitlines()
+        assert cause in line
+        assert "save it as UTF-8" in line
+    warnings = []
+    assert LimitsFile(tmp_path, warnings.append).read() == ()
+    assert [cause in line for line in warnings] == [True]
+
+
+def test_a_yaml_file_in_another_encoding_is_refused_with_its_cause(tmp_path):
+    path = tmp_path / "ft.yaml"
+    path.write_text("# caf\u00e9\nfault_tolerance: {}\n", "latin-1")
+    with pytest.raises(ConfigurationError, match="save it as UTF-8"):
+        read_section(path)
 
 
 def test_the_user_name_is_known_without_its_variable(tmp_path):
