@@ -326,8 +326,7 @@ def test_replication_and_the_directory_come_from_the_job_settings(node: Callable
 
 def test_without_nvrx_the_error_names_the_extra() -> None:
     script = (
-        "import sys; sys.modules['nvidia_resiliency_ext'] = None\n"
-    script += "import perdure.integrations.nvrx.local_checkpoints"
+        "import sys; sys.modules['nvidia_resiliency_ext'] = None\nimport perdure.integrations.nvrx.local_checkpoints"
     )
     done = run_warm([sys.executable, "-W", "ignore", "-c", script])
     last = done.stderr.splitlines()[-1]
