@@ -23,7 +23,7 @@ from ...protocol.control.operator_request import Action, OperatorRequest
 from ...protocol.exit_codes import ExitCode
 from ...protocol.host.process_id import this_process
 from ...protocol.host.text import printable
-from ...protocol.messages.codec import decode_from_controller, encode_body, pack, unpack
+from ...protocol.messages.codec import OtherVersion, decode_from_controller, encode_body, pack, unpack
 from ...protocol.messages.controller_agent import Done, FromController, InProgress, Refused
 from ...protocol.run_files.endpoint import Endpoint, EndpointError
 from ...protocol.run_files.keys import JobKeys, KeysError, given_source, keys_from_environment, load_keys
@@ -121,6 +121,9 @@ def send(where: Path | RemoteJob, message: ChaosPlan | OperatorRequest) -> str:
         return trio.run(ask, where, message)
     except (EndpointError, KeysError, WireError) as error:
         raise NotAccepted(error) from None
+    except OtherVersion:
+        fix = "run this command with the perdure that has started the job"
+        raise NotAccepted(f"the job runs another release of perdure, and has refused the request: {fix}") from None
 
 
 def _user() -> str:

@@ -4,13 +4,19 @@ import os
 import subprocess
 import sys
 from pathlib import Path
+from unittest.mock import AsyncMock, MagicMock
 
+import msgspec
 import pytest
 
+from perdure.cli.control import live_job
 from perdure.cli.main import main
 from perdure.controller.journal.run_directory import RunDirectory
 from perdure.protocol.host.process_id import this_process
+from perdure.protocol.messages.codec import encode_body
+from perdure.protocol.messages.controller_agent import Done
 from perdure.protocol.run_files.endpoint import Endpoint
+from perdure.protocol.transport.wire import Received
 
 AS_NOBODY = """
 import os, sys
@@ -61,3 +67,13 @@ def test_another_users_job_is_refused(command: tuple[str, ...], tmp_path: Path) 
     )
     assert (done.returncode, done.stderr.count("\n")) == (1, 1), done.stderr
     assert "you may not read" in done.stderr
+
+
+def test_a_controller_that_would_ignore_the_ranges_of_a_rollback_is_another_version(capsys, monkeypatch) -> None:
+    """Release 0.10 has protocol version 10."""
+    answer = msgspec.msgpack.encode([10, "job", 1, 1, 0, 0, msgspec.Raw(encode_body(Done("rolled back")))])
+    wire = MagicMock(connect=AsyncMock(), events=AsyncMock(return_value=[Received(b"", answer)]))
+    endpoint = Endpoint("job", 1, 1, "tcp://127.0.0.1:1", this_process())
+    monkeypatch.setattr(live_job, "AgentSocket", lambda *args, **kwargs: wire)
+    monkeypatch.setattr(live_job, "_read_endpoint", lambda run_dir: (endpoint, None))
+    assert "another release of perdure" in said(capsys, "rollback", "10", "--skip", "11-20", "--run-dir", ".")
