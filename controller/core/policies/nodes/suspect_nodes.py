@@ -56,7 +56,7 @@ def note_failure(job: JobState, blame: RootCause) -> None:
     if has_one_node(job):
         return
     symptom = symptom_of(blame.cause.fault)
-    _extend_streak(job, _node_of(job, blame), symptom)
+    _extend_streak(job, _node_of(job, blame), blame.cause.fault)
     if not any(_refutes(job, blame, exclusion) for exclusion in open_exclusions(job, symptom)):
         return
     job.budget.node_streak.node = None
@@ -117,8 +117,13 @@ def _may_suspect_slot(job: JobState, cause: Fault) -> bool:
     return not is_refuted(job, cause) and not _points_nowhere(cause)
 
 
-def _extend_streak(job: JobState, node: str | None, symptom: str) -> None:
+def _extend_streak(job: JobState, node: str | None, cause: Fault) -> None:
     streak = job.budget.node_streak
+    symptom = symptom_of(cause)
+    # Two nodes once lost the same mount, and the first one's only error made the other's look like the program's.
+    if streak.count == 1 and None not in (node, streak.node) and node != streak.node and may_come_from_node(cause):
+        job.budget.node_streak = NodeStreak(node, symptom, count=1)
+        return
     is_identical = streak.count > 0 and _repeats_last_failure(job) and not _has_defect(job, streak.node)
     if not is_identical and (node, symptom) != (streak.node, streak.symptom):
         job.budget.node_streak = NodeStreak(node, symptom, count=1)

@@ -70,6 +70,8 @@ def _end(job: JobState, blame: RootCause, reason: str, timeout: ExpiredTimeout |
         retry = _take_retry_for_memory(job)
     elif retry:
         suspect_nodes.avoid_suspect(job, blame)
+    else:
+        retry = _has_missed_trial(job, blame)
     is_error = blame.cause.fault.kind in (FaultKind.EXCEPTION, FaultKind.EXIT)
     has_checkpoint = job.round.resumes_from is not None or safe_step(job, Loss.JOB) >= 0
     if blame.cause.fault.is_end_of_data:
@@ -79,6 +81,17 @@ def _end(job: JobState, blame: RootCause, reason: str, timeout: ExpiredTimeout |
     reason += skips.advice_for_fault(job, blame.cause.fault)
     reason += bad_steps.advice_for_assert(job, blame)
     return job.end(ExitCode.NO_PROGRESS, reason, retry=retry, timeout=timeout)
+
+
+def _has_missed_trial(job: JobState, blame: RootCause) -> bool:
+    """Whether a hot spare could try the failing ranks, but failures of the infrastructure have used up the restarts."""
+    budget = job.budget
+    cause = blame.cause.fault
+    if budget.restarts_left(job.settings) > 0 or budget.infrastructure.first_round is None:
+        return False
+    if script_errors.is_bug(cause, repeated=budget.has_recurred(cause)):
+        return False
+    return bool(suspect_nodes.replaceable_slots(job, blame))
 
 
 def _is_killed_on_several_nodes(job: JobState, blame: RootCause) -> bool:

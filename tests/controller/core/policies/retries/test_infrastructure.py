@@ -20,6 +20,7 @@ from perdure.protocol.reports.position import Operation, Position
 from perdure.protocol.settings import Settings
 
 from .....mentions import Mentions
+from ...agents.outages import running_job
 from ...harness import CoreHarness
 from ..failing_nodes import excluded
 from ..repeated_failures import fail, trained
@@ -303,6 +304,37 @@ def test_a_node_that_an_outage_has_cleared_can_become_suspect_again(fault):
     core = core.requeued(spares=0)
     core.fail_while(on_node(core, "n3", fault))
     assert (core.ending[0], excluded(core)) == (ExitCode.REQUEUE, {"n3"})
+
+
+@pytest.mark.parametrize(
+    ("error", "spares", "code"),
+    [
+        ("RuntimeError", 1, ExitCode.REQUEUE),
+        ("RuntimeError", 0, ExitCode.NO_PROGRESS),
+        ("NameError", 1, ExitCode.NO_PROGRESS),
+    ],
+)
+def test_an_exception_gets_a_requeue_if_an_outage_has_left_no_restart_for_its_trial(error, spares, code):
+    core = running_job(nodes=3 + spares, max_rank_faults=None, num_in_job_restarts=3, num_job_retries_on_failure=2)
+    core.published(STEP)
+    own_error = {"error": error, "message": "the cache has a wrong checksum"}
+    for fault, slots in [(STALE, core.seats)] * 2 + [(own_error, ["n1/0"])] * 2:
+        for slot in slots:
+            core.report(slot, step=STEP)
+            core.fault(slot, **fault)
+        core.settle()
+    assert (core.ending[0], excluded(core)) == (code, set())
+
+
+@pytest.mark.parametrize(
+    ("agents", "code", "avoided"),
+    [(["n5", "n3", "n3"], ExitCode.REQUEUE, {"n3"}), (["n3", "n5", "n3"], ExitCode.NO_PROGRESS, set())],
+)
+def test_one_missing_file_on_another_node_does_not_clear_a_node_that_keeps_missing_it(agents, code, avoided):
+    core = Cluster(spares=0)
+    for agent in agents:
+        core.fail_round({agent: NO_MOUNT})
+    assert (core.ending[0], excluded(core)) == (code, avoided)
 
 
 def test_a_suspect_that_fails_again_in_the_place_of_an_excluded_node_is_still_avoided():
