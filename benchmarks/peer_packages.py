@@ -78,7 +78,7 @@ class Revision(NamedTuple):
         archive = subprocess.run(export, cwd=ROOT.parents[1], stdout=subprocess.PIPE, check=True).stdout
         unfinished.mkdir(parents=True)
         subprocess.run(["tar", "-x"], cwd=unfinished, input=archive, check=True)
-        for path in list(unfinished.glob("perdure/api/*")):  # up to 0.4.0, these files were in the root
+        for path in list(unfinished.glob("perdure/api/*")):
             path.rename(unfinished / "perdure" / path.name)
         compileall.compile_dir(unfinished, quiet=1)
         unfinished.rename(self.directory)

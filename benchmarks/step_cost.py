@@ -116,7 +116,7 @@ def main() -> int:
     parser = argument_parser(__doc__ or "")
     parser.add_argument("--cases", nargs="+", default=CASES, metavar="SHAPE:LOOP")
     parser.add_argument("--runs", type=int, default=3, help="jobs for each case")
-    parser.add_argument("--baseline", type=Revision, metavar="COMMIT", help="also measure this commit, from 0.4.0 on")
+    parser.add_argument("--baseline", type=Revision, metavar="COMMIT", help="also measure this commit")
     options = parse_options(parser, runs=1, cases=CASES[:1])
     if options.baseline is not None:
         options.baseline.install()

@@ -15,6 +15,7 @@ from .warm import run_warm
 WITHDRAWN = (
     r"event (edited_code|relays|warm_up)\b",
     r"setting (warm_spares|relay_min_agents)\b",
+    r"flag controller --deputy$",
     r"flag .* --(no-)?(warm-spares|relay-min-agents)$",
     r"\w+ perdure\.(NotTrusted|warming_up|(worker_runtime\.)?Round\.warming_up)\b",
     r"base \S+\.UnsupportedVersion TypeError$",

@@ -195,7 +195,7 @@ class WriteSave(msgspec.Struct, frozen=True, tag="write", omit_defaults=True):
 class Abandon(msgspec.Struct, frozen=True, tag="abandon"):
     """Cancels all checkpoints of other attempt IDs and rounds except `carried`, and removes their unfinished files."""
 
-    attempt_id: int = msgspec.field(name="epoch")
+    attempt_id: int
     round: int
     carried: tuple[SaveId, ...] = ()
 

@@ -269,7 +269,7 @@ class Enter(msgspec.Struct, frozen=True, tag="enter", omit_defaults=True):
     master_addr: str
     master_port: int
     job: str
-    attempt_id: int = msgspec.field(default=0, name="epoch")
+    attempt_id: int = 0
     resume: Resume | None = None
     settings: Settings = Settings()
     node: str = ""
@@ -290,7 +290,7 @@ class Enter(msgspec.Struct, frozen=True, tag="enter", omit_defaults=True):
     """See `Directive`."""
     is_elastic: bool = False
     first_round: int = 0
-    first_attempt_id: int = msgspec.field(default=0, name="first_epoch")
+    first_attempt_id: int = 0
     given: tuple[str, ...] = ()
     """The names of the settings that the user has given."""
     standby_history: StandbyHistory | None = None
@@ -354,7 +354,7 @@ class TrainOn(msgspec.Struct, frozen=True, tag="train_on"):
     called_off: int
 
 
-class SaveReply(msgspec.Struct, frozen=True, tag="save_verdict"):
+class SaveReply(msgspec.Struct, frozen=True, tag="save_reply"):
     """The reply to a repeated `save` of `step`: whether all ranks write that checkpoint again."""
 
     round: int

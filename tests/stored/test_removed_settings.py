@@ -27,7 +27,7 @@ def run(tmp_path):
 
 def test_the_history_is_shown(run, capsys):
     assert main(["inspect", str(run.path)]) == 0
-    assert capsys.readouterr().out == Mentions("failure 0", "failure 1")
+    assert re.findall(r"OSError: failure (\d)", capsys.readouterr().out) == ["0", "1"]
 
 
 @pytest.mark.fault
