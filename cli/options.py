@@ -5,7 +5,6 @@ with ExitCode.USAGE, because argparse's code 2 is what a trainer with bad argume
 """
 
 import argparse
-import difflib
 import re
 import shutil
 from collections.abc import Callable, Iterable, Sequence
@@ -125,6 +124,8 @@ def byte_count(text: str) -> int:
 
 def nearest(name: str, known: Iterable[str], similarity: float = 0.6) -> str | None:
     """Return the known name that is most similar to `name`, or None if none is similar."""
+    import difflib  # `perdure --help` does not need it
+
     found = difflib.get_close_matches(name[:100], known, n=1, cutoff=similarity)
     return found[0] if found else None
 
