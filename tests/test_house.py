@@ -157,7 +157,7 @@ def test_adapters_import_exactly_what_the_architecture_lists() -> None:
     ("pattern", "files"),
     [
         (r"\(.*, \"checkpoint_and_decide_exit\",", {"after_step.py"}),
-        (r"abspath|realpath|\.resolve\(", {"misplaced_commits.py"}),  # `protocol/host/paths.py` compares the others
+        (r"abspath|realpath|\.resolve\(", {"migrations.py"}),  # `protocol/host/paths.py` compares the others
     ],
 )
 def test_the_megatron_adapter_does_this_in_one_place(pattern: str, files: set[str]) -> None:

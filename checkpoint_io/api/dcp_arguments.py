@@ -13,8 +13,8 @@ from torch.distributed import distributed_c10d
 from torch.distributed.checkpoint.default_planner import DefaultLoadPlanner, DefaultSavePlanner
 from torch.distributed.checkpoint.filesystem import FileSystemReader, FileSystemWriter
 
-from ..format.names import DCP_METADATA, MANIFEST
-from ..storage.location import Location, absolute_location, location_of, shortened_location
+from ..migrations import misplaced_save
+from ..storage.location import Location, absolute_location, location_of
 
 _store_of: Any = vars(distributed_c10d)["_get_process_group_store"]
 
@@ -85,10 +85,7 @@ def directory_to_load(checkpoint_id: CheckpointId, storage_reader: Any) -> Locat
         )
     given = _given_path(checkpoint_id, storage_reader, "storage_reader=FileSystemReader(path)")
     directory = location_of(absolute_location(given))
-    former = location_of(shortened_location(given))
-    if former != directory and (former / MANIFEST).exists() and not (directory / DCP_METADATA).exists():
-        return former
-    return directory
+    return misplaced_save(given, directory) or directory
 
 
 def _given_path(checkpoint_id: CheckpointId, storage: Any, else_: str) -> str:

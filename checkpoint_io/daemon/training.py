@@ -24,11 +24,11 @@ from ...protocol.messages.agent_daemon import Begin
 from ...protocol.training import ID_BITS, LOCAL_ONLY, NEVER_STORED, TrainingRecord, TrainingScan
 from ..directory import training_file
 from ..directory.claim import DirectoryInUse
-from ..directory.earlier_releases import attribute_attempt_ids
 from ..directory.eviction import evict
 from ..directory.training_file import IN_HOME, MOVED, name_on_node, read_training, write_training
 from ..format.names import TRACKER
 from ..format.sidecar import BadFormat
+from ..migrations import attribute_attempt_ids
 from ..storage.location import Location, location_of, storage
 
 RETRY_S = 2.0

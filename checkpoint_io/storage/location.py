@@ -34,8 +34,3 @@ def storage(location: Location) -> Storage:
 def absolute_location(given: str) -> str:
     """Return a path or the URL of an object store in a form that does not depend on the working directory."""
     return given if is_store_url(given) else absolute_path(given)
-
-
-def shortened_location(given: str) -> str:
-    """Like `absolute_location`, but a `..` also cancels a link. The drop-in `save` wrote there up to 0.10.0."""
-    return given if is_store_url(given) else os.path.abspath(given)

@@ -9,7 +9,7 @@ import msgspec
 from msgspec.structs import replace
 
 from ...protocol.faults import FaultKind
-from .earlier_wording import save_of_script, with_typed_fields
+from .migrations.earlier_wording import save_of_script, with_typed_fields
 from .records import (
     AssignmentRecord,
     AttemptEnded,

@@ -24,7 +24,7 @@ from ...protocol.run_files.versions import NewerFormat
 from ..log.logbook import STRUCTURED_NAME
 from ..log.rotation import HISTORY_NAME
 from .attempt import END_IS_MISSING, AttemptHistory
-from .early_releases import read_early_release
+from .migrations.early_releases import read_early_release
 from .records import (
     LIVE_SUFFIX,
     OVERDUE_S,

@@ -44,7 +44,7 @@ class HistoryHeader(_Record, tag="header", frozen=True):
 
     settings: the settings that differ from their defaults, as text.
     has_rounds: whether the controller continues a job that has had a round.
-    has_typed_fields: whether the records have the fields that `earlier_wording.py` derives for older files.
+    has_typed_fields: whether the records have the fields that `migrations/` derives for older files.
     """
 
     version: int

@@ -2,26 +2,18 @@
 
 The controller rewrites the file within a second of every change. The next attempt therefore replays nothing, and does
 not depend on the rules or the length of the previous attempt's journal.
-
-Releases with journal format 1 wrote no such file. Their counts are read from the journal's first event, which holds
-what the attempt inherited, and from the decisions in its log.
-
-Up to 0.9.0, a function that returned for a stop counted as complete, and all later attempts passed that count on. Such
-a file looks like that of a program with one more function, so the next attempt's steps decide (`stopped_step`).
 """
 
 import os
-import re
 from collections.abc import Mapping
 from contextlib import suppress
-from datetime import datetime
 from pathlib import Path
 
 import msgspec
 from msgspec.structs import replace
 
 from ...protocol.exit_codes import ExitCode
-from ...protocol.host.limited_reads import limited_lines, read_limited
+from ...protocol.host.limited_reads import read_limited
 from ...protocol.host.ownership import in_pod
 from ...protocol.log_events.processes import JournalEvent
 from ...protocol.run_files.step_files import KILLED, STEP_DIRECTORY
@@ -30,11 +22,12 @@ from ...protocol.run_files.versions import decode_versioned, encode_readable
 from ..core.policies.results.stored_cases import REJECTED_RESULT_CODES
 from ..core.state.editions import Edition
 from ..core.state.job_state import JobState
-from ..core.state.retries import AttemptCarryover, Retries
+from ..core.state.retries import AttemptCarryover
 from ..core.state.training import CommittedStep
 from ..log.logbook import Logbook
 from .format import JournalError
-from .journal import read_header, read_records
+from .journal import read_header
+from .migrations import counts_of_format_1, without_miscounted_stop
 from .run_directory import COUNTS, VERDICT, RunDirectory, scheduled_attempt
 
 REQUEUE_CODES = (ExitCode.REQUEUE, ExitCode.CONTROLLER_LOST)
@@ -50,7 +43,7 @@ class StoredCounts(msgspec.Struct, frozen=True):
     framework_saved: tuple[int, int] = (0, -1)
     """The function and step of the framework's own newest checkpoint. A killed attempt has reported no later step."""
     knows_stops: bool = False
-    """Whether `past.function` leaves out a function that has returned for a stop."""
+    """Whether `past.function` leaves out a function that has returned for a stop. See `migrations.py`."""
 
 
 def encode_counts(state: JobState) -> bytes:
@@ -94,17 +87,16 @@ def _counts_of(directory: RunDirectory, logbook: Logbook) -> AttemptCarryover:
             return AttemptCarryover()
         counts = last_attempt / directory.counts.name
         if os.path.exists(last_attempt / STEP_DIRECTORY / KILLED):
-            return _after_kill(decode_versioned(read_limited(counts), StoredCounts, counts), end)
+            return _after_kill(_read_counts(last_attempt, end))
         if end.code == ExitCode.TERMINATED and counts.exists():
-            return decode_versioned(read_limited(counts), StoredCounts, counts).past.of_stops
+            return _read_counts(last_attempt, end).past.of_stops
         if end.code not in (*REQUEUE_CODES, *REJECTED_RESULT_CODES):
             return AttemptCarryover()
         journal = last_attempt / directory.journal.name
         if not counts.exists() and read_header(journal).format == 1:
-            stored = StoredCounts(_counts_of_format_1(journal, last_attempt / directory.log_json.name))
+            past = counts_of_format_1(journal, last_attempt / directory.log_json.name, end)
         else:
-            stored = decode_versioned(read_limited(counts), StoredCounts, counts)
-        past = _migrated(stored, end)
+            past = _read_counts(last_attempt, end).past
     except (OSError, JournalError, msgspec.MsgspecError) as error:
         text = f"the retry count is reset, because that of the previous attempt cannot be read: {error}"
         logbook.line(JournalEvent(text, level="warning"))
@@ -145,114 +137,17 @@ def committed_home(directory: RunDirectory) -> str | None:
     return None
 
 
-def _may_count_stop(stored: StoredCounts) -> bool:
-    """Whether the release that wrote the counts may have taken a stop for the completion of a function."""
-    return not stored.knows_stops and stored.past.function > 0
+def _read_counts(attempt: Path, end: JobEnd) -> StoredCounts:
+    """Return the counts that the archived `attempt` has left."""
+    path = attempt / COUNTS
+    data = read_limited(path)
+    stored = decode_versioned(data, StoredCounts, path)
+    return replace(stored, past=without_miscounted_stop(stored.past, end, data))
 
 
-def _migrated(stored: StoredCounts, end: JobEnd) -> AttemptCarryover:
-    """Return the stored history, with a `stopped_step` if it needs one."""
-    past = stored.past
-    if not _may_count_stop(stored):
-        return past
-    # `past.step` is that of the stop's checkpoint, if the checkpoint was completed after the function had returned.
-    steps = [past.step, end.safe_step]
-    framework_function, framework_step = stored.framework_saved
-    if framework_function == past.function - 1:
-        steps.append(framework_step)
-    if past.function == 1:  # otherwise the failure may have been in a still earlier function
-        steps.append(past.failed_at)
-    return replace(past, stopped_step=max(steps))
-
-
-def _after_kill(stored: StoredCounts, end: JobEnd) -> AttemptCarryover:
+def _after_kill(stored: StoredCounts) -> AttemptCarryover:
     """Count the retry that an attempt could not ask for, because srun has killed it."""
-    past = _migrated(stored, end)
+    past = stored.past
     if past.is_exceeded_by(stored.framework_saved):
         past = replace(past.advanced_to(stored.framework_saved), retries=0)
-    retries = past.retries + 1
-    if _may_count_stop(stored):
-        # The file cannot show the killed attempt's progress, and a doubt must not keep the next one from training.
-        retries = max(past.retries, 1)
-    return replace(past, retries=retries, was_killed=True, rank_faults=0, restarts=0, carried_restarts=0)
-
-
-# ---- attempts with journal format 1 -------------------------------------------------------------------------------
-
-
-class _FirstEvent(msgspec.Struct):
-    past: AttemptCarryover = AttemptCarryover()
-
-
-class _OldLogLine(msgspec.Struct):
-    """The keys of `perdure.jsonl` that bear on the counts."""
-
-    time: datetime
-    event: str
-    text: str
-    step: int | None = None
-    faults: int | None = None
-
-
-class _OldCounts:
-    """Accumulates an attempt's counts from its log."""
-
-    def __init__(self, inherited: AttemptCarryover) -> None:
-        self._inherited = inherited
-        self._retries = Retries()
-        self._retries.follow(inherited)
-        self._reached: tuple[int, int] = (0, -1)
-        """The function and step, as in `AttemptCarryover`."""
-        self._reached_at_restart: tuple[int, int] = (0, -1)
-        self._running_since: datetime | None = None
-        self._rank_faults = self._restarts = 0
-        self._has_injected = False
-
-    def take(self, line: _OldLogLine) -> None:
-        function = self._reached[0]
-        if line.event in ("checkpoint", "local_save") and line.step is not None:
-            self._reached = max(self._reached, (function, line.step))
-        elif line.event == "complete":
-            self._reached = function + 1, -1
-        elif line.event in ("fault", "hang"):
-            step = int(found[-1]) if (found := re.findall(r", step (\d+)", line.text)) else -1
-            self._reached = max(self._reached, (function, step))
-            if self._running_since is not None:  # the round's first fault
-                self._retries.failed(step, (line.time - self._running_since).total_seconds())
-            self._running_since = None
-        elif line.event in ("running", "recovered"):
-            self._running_since = line.time
-            if line.faults is not None and line.faults > self._rank_faults:
-                self._restarts = 1 + (self._restarts if self._reached <= self._reached_at_restart else 0)
-                self._rank_faults, self._reached_at_restart = line.faults, self._reached
-        elif line.event == "ending" and re.search(r": retry \d+.*\(num_job_retries_on_failure\)", line.text):
-            self._retries.ask(None, self._reached)
-        self._has_injected = self._has_injected or line.event == "chaos"
-
-    def result(self) -> AttemptCarryover:
-        return replace(
-            self._retries.for_next_attempt(self._reached),
-            simulated=self._inherited.simulated or self._has_injected,
-            cases=self._inherited.cases,
-            rank_faults=self._rank_faults,
-            restarts=self._restarts,
-        )
-
-
-def _counts_of_format_1(journal: Path, log: Path) -> AttemptCarryover:
-    first = next((payload for _, payload in read_records(journal)), None)
-    counts = _OldCounts(
-        msgspec.msgpack.decode(first, type=tuple[float, _FirstEvent])[1].past if first else AttemptCarryover()
-    )
-    if log.exists():
-        with log.open("rb") as file:
-            for line in filter(None, map(_decode_line, limited_lines(file))):
-                counts.take(line)
-    return counts.result()
-
-
-def _decode_line(line: bytes) -> _OldLogLine | None:
-    try:
-        return msgspec.json.decode(line, type=_OldLogLine)
-    except msgspec.MsgspecError:
-        return None  # a killed controller may have left half a line
+    return replace(past, retries=past.retries + 1, was_killed=True, rank_faults=0, restarts=0, carried_restarts=0)

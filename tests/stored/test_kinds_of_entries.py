@@ -8,7 +8,7 @@ from torch.testing._internal.two_tensor import TwoTensor
 
 from perdure import checkpoint_io
 from perdure.checkpoint_io.state.options import INITIAL, InitialValues, possible_options
-from perdure.worker_runtime.training.state.released_entries import ReleasedModules
+from perdure.worker_runtime.training.migrations import ReleasedModules
 
 
 def state_of(step):

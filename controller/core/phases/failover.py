@@ -56,7 +56,7 @@ def on_opened(job: JobState, event: Opened) -> None:
         job.retries.follow(past)
         for age, node in enumerate(past.benched, start=1):
             job.doubt(Reason.SAT_OUT, [node], "in an earlier attempt", weight=-age)
-        job.budget.inherit(past.rank_faults, past.restarts or past.carried_restarts, past.certain_progress)
+        job.budget.inherit(past.rank_faults, past.restarts or past.carried_restarts, past.progress)
         job.speeds.inherited_stop_s = job.speeds.next_stop_s = past.stop_s
         job.speeds.is_measured = past.is_measured
         job.speeds.unfinished_stop_s = job.speeds.next_unfinished_stop_s = past.unfinished_stop_s

@@ -62,8 +62,6 @@ class AttemptCarryover(msgspec.Struct, frozen=True, omit_defaults=True):
     was_killed: srun has killed the attempt, so it could not check `retries` against the limit.
     unstored_stops: how many attempts in a row have stored no new step; see `policies/retries/unstored_attempts.py`.
     skips: the steps that the training skips, for a job without a training's record.
-    stopped_step: set if a stop may have been counted as the completion of the function before `function`, as up to
-        perdure 0.9.0. The highest step that is known of that function. A higher one proves that it was not complete.
     benched: the nodes that are doubted for `Reason.SAT_OUT`, the latest first.
     deadlock: the latest proven deadlock, unless the training has passed its step.
     edition: the files that the job has taken, unless the next attempt takes the present ones.
@@ -87,7 +85,6 @@ class AttemptCarryover(msgspec.Struct, frozen=True, omit_defaults=True):
     was_killed: bool = False
     unstored_stops: int = 0
     skips: tuple[Skip, ...] = ()
-    stopped_step: int | None = None
     benched: tuple[str, ...] = ()
     deadlock: Deadlock | None = None
     is_measured: bool = False
@@ -108,26 +105,18 @@ class AttemptCarryover(msgspec.Struct, frozen=True, omit_defaults=True):
         )
 
     @property
-    def certain_progress(self) -> tuple[int, int]:
-        """The function and step that earlier attempts have reached for certain."""
-        if self.stopped_step is None:
-            return self.function, self.step
-        return self.function - 1, self.stopped_step
+    def progress(self) -> tuple[int, int]:
+        """The function and step that earlier attempts have reached."""
+        return self.function, self.step
 
     def is_exceeded_by(self, reached: tuple[int, int]) -> bool:
         """Whether an attempt that has `reached` this function and step has come further than all earlier ones."""
-        if reached[0] < self.function:
-            return reached > self.certain_progress
-        return reached > (self.function, self.step)
+        return reached > self.progress
 
     def advanced_to(self, reached: tuple[int, int]) -> "AttemptCarryover":
         """Return this history with the best progress after an attempt that has `reached` this function and step."""
-        function, step = reached
-        if self.is_exceeded_by(reached):
-            return replace(self, function=function, step=step, stopped_step=None)
-        if function == self.function:  # so the function before it is complete
-            return replace(self, stopped_step=None)
-        return self
+        function, step = max(reached, self.progress)
+        return replace(self, function=function, step=step)
 
 
 @dataclass(slots=True)
@@ -174,7 +163,7 @@ class Retries:
     @property
     def earlier_progress(self) -> tuple[int, int]:
         """The function and step that earlier attempts have reached."""
-        return self._past.certain_progress
+        return self._past.progress
 
     @property
     def unstored_before(self) -> int:
@@ -279,7 +268,6 @@ class Retries:
             carried_restarts=carried,
             first_errors=tuple(self._first_errors.items()),
             exclusions=tuple(exclusion.for_next_attempt() for exclusion in self.exclusions),
-            stopped_step=best.stopped_step,
             deadlock=deadlock,
             has_retried_memory=self.has_retried_memory and retries > 0,
         )

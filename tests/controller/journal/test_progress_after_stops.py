@@ -230,7 +230,7 @@ def test_steps_after_a_stop_of_0_9_are_progress(attempts, past, rest):
 @pytest.mark.parametrize(("past", "rest"), AFTER_STEP_100)
 def test_known_steps_after_a_stop_of_0_9_are_no_progress(attempts, past, rest):
     attempts.inherit_from_0_9({"function": 1, "retries": 1, **past}, **rest)
-    assert attempts.fail(100, 100) == [REQUEUE, SPENT]
+    assert attempts.fail(100, 100, 100) == [REQUEUE, REQUEUE, SPENT]
 
 
 def test_a_stop_of_0_9_is_recognized_after_an_attempt_without_steps(attempts):
@@ -240,14 +240,19 @@ def test_a_stop_of_0_9_is_recognized_after_an_attempt_without_steps(attempts):
 
 def test_the_stored_sample_keeps_the_step_of_the_stop(attempts):
     attempts.requeue((Path(__file__).parents[2] / "stored" / "retries-1.json").read_bytes())
-    assert attempts.past == AttemptCarryover(retries=1, function=1, stopped_step=100)
+    assert attempts.past == AttemptCarryover(step=100)
 
 
 @pytest.mark.parametrize("step", [-1, 5])
-def test_a_second_function_of_0_9_keeps_its_count(attempts, step):
-    attempts.inherit_from_0_9({"function": 1, "step": step, "retries": 1})
-    assert attempts.fail(step, function=1) == [REQUEUE]
+def test_the_count_of_a_second_function_of_0_9_is_reset_only_once(attempts, step):
+    attempts.inherit_from_0_9({"function": 1, "step": step, "retries": 2})
+    assert attempts.fail(step, step, function=1) == [REQUEUE, REQUEUE]
     assert attempts.fail(200) == [SPENT]
+
+
+def test_the_first_function_of_0_9_keeps_its_count(attempts):
+    attempts.inherit_from_0_9({"step": 100, "retries": 2})
+    assert attempts.fail(100) == [SPENT]
 
 
 def test_an_attempt_of_0_9_that_was_killed_after_a_stop_does_not_end_the_training(attempts):

@@ -9,7 +9,7 @@ from perdure.checkpoint_io.format.names import TRACKER, committed_name
 from perdure.integrations.megatron.checkpoints.directory import read_origin, tracked_step
 from perdure.integrations.megatron.checkpoints.native_format import UNCOMMITTED
 from perdure.integrations.megatron.checkpoints.origin import ORIGIN_FILE, Origin
-from perdure.integrations.megatron.checkpoints.resume.misplaced_commits import complete_misplaced_commit
+from perdure.integrations.megatron.checkpoints.resume.migrations import complete_misplaced_commit
 
 pytestmark = pytest.mark.filterwarnings("ignore:torch.distributed is")
 

@@ -22,20 +22,19 @@ from itertools import islice, repeat
 from types import FunctionType
 from typing import Any, cast
 
-import torch
 from torch.utils.data import IterableDataset
 
 from ....checkpoint_io.random_state import launched_world_size
 from ....checkpoint_io.random_streams import reseeded
-from ...rank.process_hooks import current_round
 from ...resume_check.check import Doubt, current_check
+from ..migrations import position_of_format_1
 from ..walk.worker_copies import WorkerCopy
 from .dealing import Division, division_of, global_order, length_of, order_rule
 from .histories import LoaderHistories, dataloaders_in
 from .lazy_loaders import LazyLoader
 from .loader_parts import LoaderParts, samplers_of
 from .own_state import forget_loaded_state, has_incomplete_state, method_of, only_counts, skip_to_epoch
-from .positions import LoaderShape, Position, continuation, decoded, from_format_1
+from .positions import LoaderShape, Position, continuation, decoded
 from .replay import END, Recorder, Recording, TimedBatches
 from .resizing import (
     global_seeds,
@@ -227,7 +226,10 @@ class EpochReader:
             self._loader.next_iter_state = None
             self._loader._initial_iter_for_state_dict = False
         now = self._describe()
-        saved = self._from_format_1(state, now) if state["format"] == 1 else decoded(state)
+        if state["format"] == 1:
+            saved = position_of_format_1(state, now, self._loader, self.parts, self.readers)
+        else:
+            saved = decoded(state)
         size = saved.shape.world_size
         if saved.as_built == now.as_built:
             # The trainer may change the lengths from epoch to epoch. The check of the indices covers this epoch's.
@@ -356,15 +358,6 @@ class EpochReader:
             outcome = f"Epoch {at.epoch} continues after {at.deal.used} samples of the new order"
             refuse_unless_allowed(problem, "use the saved run's batch size", outcome, saved_size)
         return partial(iter, at.division.deal(order, at.deal.used))
-
-    def _from_format_1(self, state: dict[str, Any], now: Position) -> Position:
-        loader = self._loader
-        round = current_round()
-        found = (getattr(each, "generator", None) for each in (loader, *samplers_of(loader)))
-        names = [self.parts.name_of(each) for each in found if isinstance(each, torch.Generator)]
-        size = round.resume.world_size if round and round.resume else now.shape.world_size
-        saved = from_format_1(state, now, size, names, getattr(loader, "num_workers", 0))
-        return replace(saved, shape=saved.shape._replace(readers=self.readers or size))
 
     # ---- opening ----------------------------------------------------------------------------------------------
 

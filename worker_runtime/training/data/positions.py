@@ -3,7 +3,7 @@
 from dataclasses import dataclass, field, replace
 from typing import Any, Literal, NamedTuple
 
-from ....checkpoint_io.random_state import Streams, streams_of, with_arrays, without_arrays
+from ....checkpoint_io.random_state import Streams, with_arrays, without_arrays
 from ....protocol.formats import require_format
 from .dealing import Division
 from .replay import Recording
@@ -108,33 +108,6 @@ def decoded(saved: dict[str, Any]) -> Position:
     values |= {name: values[name] and kind(*values[name]) for name, kind in _RECORDS.items()}
     values["seeding"] = values.get("seeding") or b""
     return Position(**values)
-
-
-def from_format_1(saved: dict[str, Any], now: Position, world_size: int, names: list[str], workers: int) -> Position:
-    """Convert a position that has no evidence about its data. What it lacks is taken from the present loader, `now`.
-
-    world_size: the size of the world that saved it.
-    names: the names of the torch generators of the loader and its samplers.
-    """
-    shape = now.shape
-    division = now.division
-    if division is not None and saved["length"] != shape.length:
-        replicas = max(division.replicas * world_size // shape.world_size, 1)
-        division = division._replace(replicas=replicas, is_sharded=True)
-        division = division if division.batches(0) == saved["length"] else None
-    starts = [streams_of(random) | dict(zip(names, own, strict=False)) for random, own in saved["starts"]]
-    first = starts[1] if len(starts) > 1 and saved["position"] and not workers else {}
-    return Position(
-        shape._replace(world_size=world_size, length=saved["length"], selection=None),
-        division,
-        **{name: saved[name] for name in ("epoch", "position", "running", "exhausted", "seeding", "own_state")},
-        method=now.method if saved["own_state"] is None else "own",
-        start=starts[0] if starts else {},
-        recording=Recording(saved["position"], None, tuple((0, name, each) for name, each in first.items())),
-        generators=dict(zip(names, saved["generators"], strict=False)),
-        workers={worker: (streams_of(each), {}) for worker, each in saved["workers"].items()},
-        refetch=tuple(map(streams_of, saved["refetch"])),
-    )
 
 
 class Continuation(NamedTuple):

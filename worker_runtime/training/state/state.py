@@ -8,10 +8,10 @@ from torch.utils.data import DataLoader
 from ..data.histories import FOLLOWING
 from ..data.readers import READERS, Readers
 from ..data.stateful_loaders import follow_world_size
+from ..migrations import ReleasedGroups, ReleasedModules
 from .changes import Changes, changes_of
 from .ddp_models import DdpModels, bucket_layouts
 from .random_state import RandomState
-from .released_entries import ReleasedGroups, ReleasedModules
 
 __all__ = ["ADDED", "bucket_layouts", "exact_state", "state_with"]
 

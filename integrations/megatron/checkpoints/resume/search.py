@@ -33,7 +33,7 @@ from ..standbys.eligibility import packed_layout, why_outdated
 from ..state_layout import layout_of
 from ..writer_choice import has_foreign_manager
 from .load_decision import as_candidate, is_of_other_call, is_own, is_resumable
-from .misplaced_commits import complete_misplaced_commit
+from .migrations import complete_misplaced_commit
 
 
 class _Tracked(Enum):

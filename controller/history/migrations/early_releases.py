@@ -14,13 +14,13 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
-from ...protocol.host.grouping import grouped
-from ...protocol.host.limited_reads import limited_lines
-from ..journal.format import JournalError, RecordReader
-from ..journal.journal import read_header, reading
-from ..log.logbook import STRUCTURED_NAME
-from .attempt import AttemptHistory, RoundHistory
-from .records import (
+from ....protocol.host.grouping import grouped
+from ....protocol.host.limited_reads import limited_lines
+from ...journal.format import JournalError, RecordReader
+from ...journal.journal import read_header, reading
+from ...log.logbook import STRUCTURED_NAME
+from ..attempt import AttemptHistory, RoundHistory
+from ..records import (
     VERSION,
     AssignmentRecord,
     AttemptEnded,

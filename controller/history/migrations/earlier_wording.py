@@ -9,8 +9,8 @@ from collections.abc import Iterable
 
 from msgspec.structs import replace
 
-from ...protocol.faults import ExpiredTimeout, TimeoutSituation
-from .records import AttemptEnded, HistoryRecord, LoggedLine, RoundFailed
+from ....protocol.faults import ExpiredTimeout, TimeoutSituation
+from ..records import AttemptEnded, HistoryRecord, LoggedLine, RoundFailed
 
 _DYING = "the process has died; its signal or exit code is not known yet"
 _STOPPED = "is stopped (SIGSTOP, or a debugger)"

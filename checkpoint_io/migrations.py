@@ -1,8 +1,8 @@
-"""Finds out from run directories where the jobs of an earlier release saved, because their checkpoints do not show it.
+"""Finds the checkpoints of earlier releases, which saved to other places or stored no training's ID.
 
-Each segment of such a job's history begins with its start time, which is the attempt ID of its checkpoints, and its
-`save`. The run directories are expected next to this job's, as in `./perdure-runs`. All functions block on the file
-system.
+Where such a job has saved follows from its run directory. Each segment of its history begins with its start time, which
+is the attempt ID of its checkpoints, and its `save`. The run directories are expected next to this job's, as in
+`./perdure-runs`. All functions block on the file system.
 """
 
 import os
@@ -13,10 +13,12 @@ from pathlib import Path
 
 import msgspec
 
-from ...protocol.host.limited_reads import limited_lines
-from ...protocol.training import NO_ID, training_id_of
-from ..format.names import local_save
-from .training_file import has_checkpoints
+from ..protocol.host.limited_reads import limited_lines
+from ..protocol.host.urls import is_store_url
+from ..protocol.training import NO_ID, training_id_of
+from .directory.training_file import has_checkpoints
+from .format.names import DCP_METADATA, MANIFEST, local_save
+from .storage.location import Location
 
 SEGMENTS_READ = 2000
 _HEADER_BYTES = 1 << 16
@@ -73,3 +75,16 @@ def _headers(run_dir: Path) -> Iterator[tuple[Path, _Header]]:
 def _has_committed(segment: Path) -> bool:
     with open(segment, "rb") as file:
         return any(_COMMIT in line for line in limited_lines(file))
+
+
+def misplaced_save(given: str, directory: Location) -> Location | None:
+    """Return where the drop-in `save` has written up to 0.10.0, if only that place has a checkpoint.
+
+    It let a `..` in the path `given` cancel a link. `directory` is where the path leads.
+    """
+    if is_store_url(given):
+        return None
+    former = Path(os.path.abspath(given))
+    if former != directory and (former / MANIFEST).exists() and not (directory / DCP_METADATA).exists():
+        return former
+    return None
