@@ -24,7 +24,18 @@ from ....checkpoint_io.format.names import named
 from ....checkpoint_io.state.garbage import collection_paused
 from ....checkpoint_io.state.kinds import LateState, entries_of, objects_in, refuse_endless_entries
 from ....checkpoint_io.state.objects.graph import Graph
-from ....checkpoint_io.state.objects.nodes import MISSING, Form, Keeper, Node, Part, class_of, is_a, is_leaf, is_same
+from ....checkpoint_io.state.objects.nodes import (
+    MISSING,
+    Form,
+    Keeper,
+    Node,
+    Part,
+    class_of,
+    is_a,
+    is_leaf,
+    is_same,
+    own_dict,
+)
 from ....checkpoint_io.state.objects.process import ADAPTER_FIELDS, LocalFields, Locality
 from ....checkpoint_io.state.objects.slots import slots_of
 from ....checkpoint_io.state.options import APPLY, InitialValues, dict_options, listed, override
@@ -366,8 +377,9 @@ class Changes(LateState):
         for node in self.graph.nodes.values():
             if not is_a(node.value, Optimizer):
                 continue
-            defaults: Any = vars(node.value).get("defaults")
-            if is_a(defaults, dict) and type(rate := defaults.get("lr")) is float:
+            defaults = own_dict(node.value).get("defaults")
+            rate = entries_of(defaults).get("lr")
+            if type(rate) is float:
                 rates[f"the learning rate of {node.path}"] = rate
         return rates
 
