@@ -367,7 +367,7 @@ class InventoryPart(msgspec.Struct, frozen=True, tag="inventory"):
 class Unwritable(msgspec.Struct, frozen=True, tag="unwritable"):
     """Checkpoint directories that this node cannot write, or that another job owns. Sent before the inventory."""
 
-    directories: tuple[UnusableDirectory, ...] = msgspec.field(name="folders")
+    directories: tuple[UnusableDirectory, ...]
 
 
 class InjectionFailed(msgspec.Struct, frozen=True, tag="unharmed"):
@@ -486,7 +486,7 @@ class Directive(msgspec.Struct, frozen=True, tag="directive", omit_defaults=True
     stop_step: int = -1
     locate: bool = False
     show: tuple[Slot, ...] = ()
-    attempt_id: int = msgspec.field(default=0, name="epoch")
+    attempt_id: int = 0
     resume: Resume | None = None
     daemon_orders: DaemonOrders = NO_ORDERS
     cancelled: tuple[SaveId, ...] = ()
@@ -520,9 +520,9 @@ class Directive(msgspec.Struct, frozen=True, tag="directive", omit_defaults=True
     """What operators have asked of the ranks; None if they have asked for nothing."""
     first_round: int = 0
     """The first round that has `attempt_id`. Only `perdure rollback` changes the attempt ID within an attempt."""
-    first_attempt_id: int = msgspec.field(default=0, name="first_epoch")
+    first_attempt_id: int = 0
     """The ID with which the attempt began, or 0 if that is `attempt_id`."""
-    save_reply: tuple[int, bool] | None = msgspec.field(default=None, name="save_verdict")
+    save_reply: tuple[int, bool] | None = None
     """The step and the answer of the latest `SaveReply` of `round`."""
     rescue: RescueOrder | None = None
     """The answer to the ranks' offers to save the last finished step of `round`, once it is decided."""

@@ -188,7 +188,7 @@ class DirectoriesUnwritable(msgspec.Struct, frozen=True, tag="unwritable"):
     """An agent's node cannot write checkpoint directories, or another job owns them."""
 
     agent: AgentName
-    directories: tuple[UnusableDirectory, ...] = msgspec.field(name="folders")
+    directories: tuple[UnusableDirectory, ...]
 
 
 class ProgressReported(msgspec.Struct, frozen=True, tag="beaten"):
