@@ -318,7 +318,7 @@ def test_an_exception_gets_a_requeue_if_an_outage_has_left_no_restart_for_its_tr
     core = running_job(nodes=3 + spares, max_rank_faults=None, num_in_job_restarts=3, num_job_retries_on_failure=2)
     core.published(STEP)
     own_error = {"error": error, "message": "the cache has a wrong checksum"}
-    for fault, slots in [(STALE, core.seats)] * 2 + [(own_error, ["n1/0"])] * 2:
+    for fault, slots in [(STALE, core.assigned)] * 2 + [(own_error, ["n1/0"])] * 2:
         for slot in slots:
             core.report(slot, step=STEP)
             core.fault(slot, **fault)
