@@ -90,6 +90,7 @@ SET: dict[str, Any] = {
     "save": "save",
     "save_interval": 6,
     "most_recent_k": 2,
+    "save_retain_interval": 600,
     "ckpt_step": None,
     "rollback_id": None,
     "trainer_save_dir": "own",
