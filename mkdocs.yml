@@ -5,7 +5,7 @@ site_dir: build/site
 use_directory_urls: false
 strict: true
 hooks: [docs/site/hooks.py]
-watch: [README.md, CHANGELOG.md, CONTRIBUTING.md, ARCHITECTURE.md, benchmarks/README.md]
+watch: [README.md, CHANGELOG.md, CONTRIBUTING.md, ARCHITECTURE.md, benchmarks/README.md, benchmarks/performance.md, tests/tested.md]
 exclude_docs: |
   /site/*.py
   __pycache__/
@@ -23,9 +23,42 @@ validation:
   unrecognized_links: warn
   anchors: warn
 nav:
-  - Start: [Overview: index.md, tutorial.md, bridge.md, support.md]
-  - Protect a training: [trainer.md, recipes.md, frameworks.md, megatron.md, scripts.md, resilient.md, checkpoints.md, rehearse.md]
-  - Run a job: [slurm.md, nodes.md, gpus.md, operating.md, training.md, incidents.md, runbook.md, security.md]
-  - Concepts: [faults.md, state.md, results.md, performance.md, design.md]
-  - Reference: [configuration.md, timeouts.md, commands.md, api.md, log.md, json.md, exit-codes.md, megatron-reference.md, checkpoints-reference.md, slurm-reference.md]
-  - Project: [changelog.md, contributing.md, architecture.md, benchmarks.md]
+  - Guides:
+      - Overview: index.md
+      - tutorial.md
+      - bridge.md
+      - trainer.md
+      - frameworks.md
+      - scripts.md
+      - faults.md
+      - training.md
+      - operating.md
+      - runbook.md
+      - slurm.md
+      - security.md
+      - support.md
+  - Reference:
+      - megatron.md
+      - frameworks-reference.md
+      - state.md
+      - resilient.md
+      - results.md
+      - rehearse.md
+      - checkpoints.md
+      - recovery.md
+      - gpus.md
+      - timeouts.md
+      - clusters.md
+      - configuration.md
+      - api.md
+      - log.md
+      - json.md
+      - exit-codes.md
+  - Project:
+      - changelog.md
+      - contributing.md
+      - architecture.md
+      - performance.md
+      - benchmarks.md
+      - incidents.md
+      - tested.md

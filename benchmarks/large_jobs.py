@@ -1,4 +1,4 @@
-"""The two jobs of `lost_minutes.py`, their stalls and their restarts. docs/performance.md has each time's source."""
+"""The two jobs of `lost_minutes.py`, their stalls and their restarts. performance.md has each time's source."""
 
 from dataclasses import dataclass, field
 from enum import Enum, auto

@@ -424,7 +424,7 @@ def range_of(row: Mapping[str, Any], key: str, *, digits: int) -> str:
 
 
 def table_of(results: list[dict[str, Any]]) -> str:
-    """Return the table of docs/performance.md, in Markdown. It has the ratios of the last job."""
+    """Return the table of performance.md, in Markdown. It has the ratios of the last job."""
     header = ["layout", "system"]
     header += [f"{model}, {result['ranks']:,.0f} GPUs" for result in results for model in BRIDGE_STALLS]
     header += [f"{model}, ratio to NVRx on {results[-1]['ranks']:,.0f}" for model in BRIDGE_STALLS]

@@ -3,7 +3,6 @@
 `bin/test tests/test_docs.py --rewrite-docs` regenerates the parts of the pages between `<!-- NAME -->` markers.
 """
 
-import argparse
 import ast
 import contextlib
 import inspect
@@ -23,7 +22,6 @@ import pytest
 import perdure
 from perdure import checkpoint_io
 from perdure.checkpoint_io.saving.handle import Saving
-from perdure.cli.main import COMMANDS, build_parsers
 from perdure.integrations.megatron.tested_versions import RELEASES
 from perdure.protocol import frameworks
 from perdure.protocol.config.bridge import IGNORED, REFUSED
@@ -38,7 +36,10 @@ from .tree import ROOT, tracked, tracked_in
 from .warm import WITH_TORCH, WarmPopen, run_warm
 
 DOCS = ROOT / "docs"
+PROJECT_PAGES = ("benchmarks/performance.md", "tests/simulation/trainings/lives/incidents.md", "tests/tested.md")
+"""The site's pages in other directories, besides the benchmarks' README."""
 PAGES = [*tracked_in(ROOT, ".md"), *tracked_in(DOCS, ".md"), ROOT / "tests" / "README.md"]
+PAGES += [ROOT / name for name in PROJECT_PAGES]
 PATHS = {path for file in tracked() for path in (file, *file.parents)}
 """The project's files and directories."""
 PERDURE = Path(sys.executable).with_name("perdure")
@@ -93,50 +94,6 @@ def refused() -> Iterator[str]:
         for name, why in fields.items():
             names.setdefault(f"{result}: {why}", []).append(f"`{name}`")
     yield from table(("Field", "Result"), *((", ".join(fields), why) for why, fields in names.items()))
-
-
-def commands() -> Iterator[str]:
-    yield from table(
-        ("Command", "Purpose"), *((f"[`{name}`](#perdure-{name})", sentence(text)) for name, text in COMMANDS.items())
-    )
-    for name in COMMANDS:
-        yield from describe_parser(build_parsers(name)[1][name], f"perdure {name}", "##")
-
-
-def describe_parser(parser: argparse.ArgumentParser, name: str, level: str) -> Iterator[str]:
-    """Describe a command without argparse's formatter, whose output varies by terminal width and Python version."""
-    yield from ("", f"{level} {name}", "", parser.description or "")
-    has_all_settings = KNOBS.keys() <= {action.dest for action in parser._actions}
-    for group in parser._action_groups:
-        shown = [
-            action
-            for action in group._group_actions
-            if action.help != argparse.SUPPRESS
-            and not isinstance(action, argparse._HelpAction | argparse._SubParsersAction)
-            and not (has_all_settings and action.dest in {*KNOBS, "config"})
-        ]
-        if not shown:
-            continue
-        if group not in (parser._positionals, parser._optionals):
-            yield from ("", f"**{sentence(group.title)}.** {group.description or ''}".strip())
-        head = "Argument" if group is parser._positionals else "Option"
-        yield from ("", *table((head, "Description"), *map(describe_option, shown)))
-    if has_all_settings:
-        yield from ("", "Also accepts `--config FILE`, and an option for every [setting](configuration.md).")
-    if parser.epilog:
-        yield from ("", parser.epilog)
-    for action in parser._actions:
-        if isinstance(action, argparse._SubParsersAction):
-            for word, child in action.choices.items():
-                yield from describe_parser(child, f"{name} {word}", level + "#")
-
-
-def describe_option(action: argparse.Action) -> tuple[str, str]:
-    value = action.metavar or (
-        "{" + ",".join(map(str, action.choices)) + "}" if action.choices else action.dest.upper()
-    )
-    words = [", ".join(action.option_strings), "" if action.nargs == 0 else value]
-    return f"`{' '.join(filter(None, words))}`", (action.help or "") % vars(action)
 
 
 FIRST = ("Round", "PerdureError")
@@ -257,7 +214,6 @@ def megatron_releases() -> Iterator[str]:
 GENERATED = {
     "log.md": (events,),
     "configuration.md": (settings, rules, refused),
-    "commands.md": (commands,),
     "api.md": (api,),
     "support.md": (megatron_releases,),
 }
@@ -337,10 +293,6 @@ RELEASED_ANCHORS = {
         checkpoints-of-earlier-releases when-saving-fails listing-verifying-and-copying-checkpoints exporting-the-model
         s3-and-other-object-stores credentials setting-up-the-bucket replacing-torchdistributedcheckpoint
         megatron-core-in-your-own-loop
-    """,
-    "slurm.md": """
-        before-the-first-job using-srun-or-your-own-batch-script requeueing preemption-and-scancel containers job-arrays
-        heterogeneous-jobs losing-the-controllers-node nemo-run submitit
     """,
 }
 

@@ -11,7 +11,7 @@ import pytest
 from perdure.protocol.settings import KNOBS
 
 from .suites import in_release
-from .tree import ROOT, copy_tracked, tracked_in
+from .tree import ROOT, copy_tracked, tracked
 from .warm import run_warm
 
 
@@ -42,9 +42,10 @@ def test_the_site_builds_with_search_and_without_external_assets(tmp_path):
 def test_broken_links_and_anchors_fail_the_build(tmp_path):
     shutil.copytree(ROOT / "docs" / "site", tmp_path / "docs" / "site")
     shutil.copy(ROOT / "mkdocs.yml", tmp_path)
-    (tmp_path / "benchmarks").mkdir()
-    for page in (*tracked_in(ROOT, ".md"), *tracked_in("docs", ".md"), ROOT / "benchmarks" / "README.md"):
-        (tmp_path / page.relative_to(ROOT)).write_text("# Title\n")
+    for page in tracked(suffix=".md"):
+        copy = tmp_path / page.relative_to(ROOT)
+        copy.parent.mkdir(parents=True, exist_ok=True)
+        copy.write_text("# Title\n")
     (tmp_path / "docs" / "trainer.md").write_text("[a](../README.md#absent) [b](../absent.py) [c](../README.md#title)")
     done = build_site(tmp_path, tmp_path / "site")
     assert done.returncode == 1

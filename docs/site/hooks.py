@@ -17,6 +17,9 @@ ROOT_PAGES = {
     "CONTRIBUTING.md": "contributing.md",
     "ARCHITECTURE.md": "architecture.md",
     "benchmarks/README.md": "benchmarks.md",
+    "benchmarks/performance.md": "performance.md",
+    "tests/tested.md": "tested.md",
+    "tests/simulation/trainings/lives/incidents.md": "incidents.md",
 }
 LINK_PATH = re.compile(r"(?<=\]\()[^):#\s]+(?=[)#])")
 MARKER = re.compile(r"^<!--.*-->$", re.MULTILINE)

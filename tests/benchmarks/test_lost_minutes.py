@@ -11,7 +11,7 @@ import pytest
 from .running import BENCHMARKS, imported
 
 README = (BENCHMARKS.parent / "README.md").read_text()
-MANUAL = (BENCHMARKS.parent / "docs/performance.md").read_text()
+MANUAL = (BENCHMARKS / "performance.md").read_text()
 GUIDE = (BENCHMARKS.parent / "docs/bridge.md").read_text()
 BRIDGE = "Megatron Bridge"
 REPLICATED = "perdure, --replication 1"

@@ -20,7 +20,7 @@ WIDTH = 8
 class Program(NamedTuple):
     """One row of the table.
 
-    group, title: how docs/support.md lists the program.
+    group, title: how tests/tested.md lists the program.
     train: takes `perdure` or `PlainLoops`, and returns the modules and tensors that it has trained.
     refusal: a term of the message with which perdure ends the program, if it does.
     """

@@ -93,7 +93,7 @@ def test_fsdp1_with_standby_checkpoints_resumes_after_an_exception(reference, la
 
 
 def test_the_manual_lists_the_programs():
-    page = (CHECKOUT / "docs/support.md").read_text()
+    page = (CHECKOUT / "tests/tested.md").read_text()
     section = page.partition("\n## Ways to train\n")[2].partition("\n## ")[0]
     tables = [block.splitlines()[2:] for block in section.split("\n\n") if block.startswith("|")]
     accepted, refused = ([row.strip("| ").split(" | ") for row in rows] for rows in tables)

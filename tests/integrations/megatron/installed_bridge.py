@@ -1,6 +1,6 @@
 """The environment and the options of jobs that import Bridge as users install it, with its real dependencies.
 
-No import has a stand-in. docs/support.md names what is still missing, such as Transformer Engine's compiled kernels.
+No import has a stand-in. tests/tested.md names what is still missing, such as Transformer Engine's compiled kernels.
 Each process that imports this Bridge needs about 25 s of CPU time, so most tests use bridge_imports.py instead.
 """
 

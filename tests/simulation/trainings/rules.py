@@ -1,4 +1,4 @@
-"""The eight rules that protect a user's work (docs/design.md), checked against what really happened.
+"""The eight rules that protect a user's work (ARCHITECTURE.md), checked against what really happened.
 
 The checks read the disks, the ranks and the controller's outputs, and never the state of the core.
 """

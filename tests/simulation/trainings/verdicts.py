@@ -1,4 +1,4 @@
-"""The rules of docs/design.md, and how a check reports that one is broken."""
+"""The rules of ARCHITECTURE.md, and how a check reports that one is broken."""
 
 from collections.abc import Mapping
 from enum import Enum

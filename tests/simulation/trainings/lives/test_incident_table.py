@@ -1,4 +1,4 @@
-"""The table of docs/incidents.md says what the job does in short lives with one incident each.
+"""The table of incidents.md says what the job does in short lives with one incident each.
 
 `bin/test tests/simulation/trainings/lives/test_incident_table.py --rewrite-docs` regenerates its last two columns.
 """
@@ -17,7 +17,7 @@ from .catalogue import BUGS, INCIDENTS, Incident
 from .life import Life
 from .rounds import Round
 
-PAGE = ROOT / "docs" / "incidents.md"
+PAGE = ROOT / "tests/simulation/trainings/lives/incidents.md"
 LIVES_PER_ROW = 8
 """The least number of lives for a row. Half of them have lost their spare before the incident."""
 
