@@ -366,7 +366,8 @@ def inject_fault():
     if os.path.getsize("calls") == 12:
         os.kill(os.getpid(), signal.SIGKILL)
 """
-RECIPES = dict(re.findall(r"^## (.*?)\n.*?^```diff\n(.*?)^```", (DOCS / "recipes.md").read_text(), re.S | re.M))
+LOOP_FORMS = (DOCS / "state.md").read_text().split("\n## Other forms of loops\n")[1]
+RECIPES = dict(re.findall(r"^### (.*?)\n.*?^```diff\n(.*?)^```", LOOP_FORMS, re.S | re.M))
 
 
 @pytest.mark.fault
@@ -384,7 +385,7 @@ def test_a_recipe_keeps_the_bits_of_the_original_script(tmp_path: Path, title: s
 
     with_faults = re.sub(r"^( *)(.*backward\()", r"\1inject_fault()\n\1\2", after, flags=re.MULTILINE)
     (tmp_path / "train.py").write_text(FAULTS + with_faults)
-    (command,) = blocks((DOCS / "recipes.md").read_text(), "bash")
+    (command,) = blocks(LOOP_FORMS, "bash")
     stopped = run_with_warm_starts(command.replace(" train.py", " --exit-interval 15 train.py"), tmp_path)
     assert "OSError: injected" in stopped
     assert "SIGKILL" in stopped

@@ -1,4 +1,4 @@
-"""Saves a DeepSpeed engine as each rank's own part of it. See docs/trainer.md#deepspeed.
+"""Saves a DeepSpeed engine as each rank's own part of it. See docs/state.md#deepspeed.
 
 An engine's `state_dict` has only the module, which under ZeRO-3 has empty parameters. Its ZeRO optimizer cannot load
 its own state dict, and the optimizer inside that lacks the master weights. So:

@@ -44,6 +44,9 @@ class LocalCheckpointManager:
 
     `partial(LocalCheckpointManager, round)` accepts the arguments of nvidia-resiliency-ext's class.
 
+    Create a persistent queue for asynchronous saves outside the resilient function, because dropping the queue waits
+    for its process.
+
     Args:
         round: The current round.
         root_local_ckpt_dir: Not written to. Checkpoints go to the job's `non_persistent_local_ckpt_dir`.

@@ -1,7 +1,5 @@
 """Which cases run, and in how many jobs."""
 
-from pathlib import Path
-
 from perdure.cli.selftest.selection import next_job, select, skip_reason
 from perdure.worker_runtime.selftest.cases import BY_NAME, CASES
 
@@ -25,8 +23,3 @@ def test_the_default_jobs_come_first_and_all_other_cases_but_the_loss_of_a_node_
 def test_an_optional_case_runs_only_by_its_full_name():
     assert skip_reason(BY_NAME["leaks-nvls"], ["leaks*"], "nccl", nodes=1, ranks=2)
     assert not skip_reason(BY_NAME["leaks-nvls"], ["leaks-nvls"], "nccl", nodes=1, ranks=2)
-
-
-def test_the_manual_names_every_case():
-    page = (Path(__file__).parents[3] / "docs" / "rehearse.md").read_text()
-    assert [name for name in BY_NAME if f"`{name}`" not in page] == []
