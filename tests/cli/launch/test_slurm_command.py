@@ -219,7 +219,7 @@ def test_a_segment_must_divide_all_nodes(capsys, reserves, segment, warns):
 
 
 def test_the_manuals_line_for_two_racks_has_a_whole_segment_and_a_spare_in_each(capsys):
-    manual = (Path(__file__).parents[3] / "docs/slurm.md").read_text()
+    manual = (Path(__file__).parents[3] / "docs/clusters.md").read_text()
     line = manual.partition("## NVL72 racks")[2].split("```")[1].partition("|")[0]
     Path("pretrain.py").write_text("import megatron.bridge.training\n")
     assert main(line.replace("\\", "").split()[1:]) == 0
