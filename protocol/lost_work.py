@@ -6,7 +6,7 @@ import msgspec
 
 
 class LossReason(StrEnum):
-    """Why more work was lost than stated. The values appear in the log, and docs/faults.md explains them."""
+    """Why more work was lost than stated. The values appear in the log, and docs/recovery.md explains them."""
 
     NO_RESCUE = "no_rescue"
     LATE_CHECKPOINT = "late_checkpoint"

@@ -12,7 +12,7 @@ from .running import BENCHMARKS, imported
 
 README = (BENCHMARKS.parent / "README.md").read_text()
 MANUAL = (BENCHMARKS / "performance.md").read_text()
-GUIDE = (BENCHMARKS.parent / "docs/bridge.md").read_text()
+GUIDE = (BENCHMARKS.parent / "docs/faults.md").read_text()
 BRIDGE = "Megatron Bridge"
 REPLICATED = "perdure, --replication 1"
 NVRX = "NVRx, replicated local checkpoints"

@@ -23,7 +23,7 @@ from perdure.controller.core.saves.retention import LOCAL_KEPT
 from perdure.protocol.host.memory import AvailableMemory
 
 PAGE = Path(__file__).parents[2] / "docs" / "checkpoints.md"
-GUIDE = PAGE.with_name("bridge.md").read_text().partition("### Host memory")[2].partition("\n#")[0]
+GUIDE = PAGE.with_name("faults.md").read_text().partition("## Host memory")[2].partition("\n#")[0]
 GB = 10**9
 NODE_GB = 8 * 10
 HOST_GB = 2000
@@ -69,7 +69,7 @@ def test_the_formulas_give_the_least_that_gets_each_tier(monkeypatch, is_ample, 
     state = NODE_GB * GB
     reserved = state if has_megatrons_copy else 0
     if is_ample:
-        text = PAGE.with_name("checkpoints-reference.md").read_text()
+        text = PAGE.read_text()
         need = TierNeed(tier_bytes(state, 1), buffers=2 * state, reserved=reserved)
     else:
         text = GUIDE

@@ -54,12 +54,12 @@ def run(pretrain, given, *, nproc=1, code=0, **settings):
     return job
 
 
-def guides_column():
-    """Return the guide's column for Energon, by the title of each row."""
-    page = (HERE.parents[2] / "docs" / "bridge.md").read_text()
-    header, _, *rows = re.findall(r"^\|(.+)\|$", page.partition("## What your job gets")[2].partition("\n- ")[0], re.M)
-    column = [title.strip() for title in header.split("|")].index("Energon")
-    return {row.split("|")[0].strip(): row.split("|")[column].strip() for row in rows}
+def guides_row():
+    """Return the point to which the manual says that a job with Energon goes back, by the kind of fault."""
+    page = (HERE.parents[2] / "docs" / "faults.md").read_text()
+    header, *rows = (line.split(" | ") for line in re.findall(r"^\| (.+) \|$", page, re.M))
+    (row,) = (cells for cells in rows if "Energon" in cells[0])
+    return dict(zip(header[1:], row[1:], strict=True))
 
 
 @pytest.mark.gpus(3)
@@ -79,12 +79,10 @@ def test_a_pipeline_goes_through_the_faults_of_the_guides_column(pretrain, asser
     assert after_node < after_exception
     assert after_stop == stopped
     assert_like_plain(job, "pp", nproc=2, steps=24)
-    assert guides_column().items() >= {
-        ("Who writes the checkpoints", "Megatron"),
-        ("An exception or a hang loses", "The steps since the standby checkpoint"),
-        ("A dead process or a failed GPU loses", "The steps since the standby checkpoint"),
-        ("A lost node loses", "The steps since the local checkpoint"),
-        ("A preemption or the time limit, with time to save, loses", "No step"),
+    assert guides_row() == {
+        "An exception or a hang": "The standby checkpoint",
+        "A dead process or a failed GPU": "The standby checkpoint",
+        "A lost node": "The local checkpoint",
     }
 
 
