@@ -64,8 +64,8 @@ def test_an_unknown_builder_does_not_fail_the_job(warnings_of, monkeypatch):
         blend_cache.watch_blend(patches, SimpleNamespace(rank=0), "dataset.path_to_cache")
 
 
-def test_the_guide_has_the_threshold_among_the_settings_that_shorten_a_restart():
-    table = (ROOT / "docs/bridge.md").read_text().partition("## Settings that shorten a restart")[2]
+def test_the_manual_has_the_threshold_among_the_settings_that_shorten_a_restart():
+    table = (ROOT / "docs/megatron.md").read_text().partition("## Settings that shorten a restart")[2]
     assert re.search(rf"path_to_cache.*over {blend_cache.SLOW_BUILD_S} s.*--data-cache-path", table)
     assert "TRITON_CACHE_DIR=/shared" in table
     assert re.search(r"inprocess_restart.*survivors.*kernels", table)

@@ -15,7 +15,7 @@ from ..extra_packages import python_path
 pytestmark = [pytest.mark.fault, pytest.mark.cold, pytest.mark.stub, pytest.mark.timeout(2400)]
 
 PAGE = (ROOT / "docs" / "bridge.md").read_text()
-SELFTEST, REHEARSE, SUBMIT, READ_RISK, KILL, INSPECT, STOP = re.findall(r"^```bash\n(.*?)^```", PAGE, re.S | re.M)
+SUBMIT, SELFTEST, REHEARSE, READ_RISK, KILL, INSPECT, STOP = re.findall(r"^```bash\n(.*?)^```", PAGE, re.S | re.M)
 RISK_LINES, KILL_LINES, INSPECT_LINES = re.findall(r"^```text\n(.*?)^```", PAGE, re.S | re.M)
 WITHIN_S = 1800
 """Six processes import Bridge at once, beside other tests."""
