@@ -45,6 +45,7 @@ nav:
       - results.md
       - rehearse.md
       - checkpoints.md
+      - training-reference.md
       - recovery.md
       - gpus.md
       - timeouts.md

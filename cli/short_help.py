@@ -14,7 +14,7 @@ SHORT_HELP = {
         """\
   # Save a checkpoint every 500 steps, and keep the newest three:
   perdure run --save ckpt --save-interval 500 --most-recent-k 3 train.py
-  # Several nodes under Slurm, with one task per node:
+  # Several nodes under Slurm; with one task per GPU, leave out --nproc:
   srun --kill-on-bad-exit=0 perdure run --nproc 8 train.py
   # The command lines of torchrun and ft_launcher work unchanged:
   perdure run --nnodes 1 --nproc-per-node 8 train.py
