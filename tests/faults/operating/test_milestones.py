@@ -15,7 +15,7 @@ pytestmark = pytest.mark.fault
 
 
 def block(language):
-    section = (ROOT / "docs/training.md").read_text().partition("## Evaluations")[2].partition("\n## ")[0]
+    section = (ROOT / "docs/training.md").read_text().partition("### From an event")[2].partition("\n## ")[0]
     return re.findall(rf"```{language}\n(.*?)```", section, re.DOTALL)
 
 
