@@ -1,4 +1,4 @@
-"""Fault tolerance for Hugging Face's `Trainer`. See docs/frameworks.md#hugging-face-trainer."""
+"""Fault tolerance for Hugging Face's `Trainer`. See docs/frameworks-reference.md#hugging-face-trainer."""
 
 from perdure.integrations.huggingface.adapter import resilient
 

@@ -1,5 +1,5 @@
 # Like indexed-job.yaml, without a shared volume: each pod has a private directory, and the job a bucket.
-# docs/nodes.md#kubernetes explains it.
+# docs/clusters.md#kubernetes explains it.
 #
 #   kubectl create secret generic train-keys --from-literal=keys="$(perdure keys)" \
 #       --from-literal=signing-key="$(openssl rand -hex 32)"

@@ -1,4 +1,4 @@
-# A perdure job on plain Kubernetes (1.31 or newer). docs/nodes.md#kubernetes explains it.
+# A perdure job on plain Kubernetes (1.31 or newer). docs/clusters.md#kubernetes explains it.
 #
 #   kubectl create secret generic train-keys --from-literal=keys="$(perdure keys)" \
 #       --from-literal=signing-key="$(openssl rand -hex 32)"

@@ -1,4 +1,4 @@
-# A perdure job for Kubeflow Trainer v2. docs/nodes.md#kubernetes explains it.
+# A perdure job for Kubeflow Trainer v2. docs/clusters.md#kubernetes explains it.
 #
 #   kubectl create secret generic train-keys --from-literal=keys="$(perdure keys)" \
 #       --from-literal=signing-key="$(openssl rand -hex 32)"

@@ -1,4 +1,4 @@
-"""The adapter for Hugging Face's `Trainer`. See docs/frameworks.md#hugging-face-trainer."""
+"""The adapter for Hugging Face's `Trainer`. See docs/frameworks-reference.md#hugging-face-trainer."""
 
 from importlib import import_module
 from typing import Any
