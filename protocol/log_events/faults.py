@@ -249,7 +249,7 @@ class SwitchedOffEvent(LogEvent, tag="switched_off", frozen=True, kw_only=True):
 class FirstVoteEvent(LogEvent, tag="first_vote", frozen=True, kw_only=True):
     """A rank has waited 10 s in the vote before an update, and the training has never completed such a vote.
 
-    Action: None if a rank is only slow. If the ranks [update in turn](trainer.md#ranks-that-update-in-turn), pass
+    Action: None if a rank is only slow. If the ranks [update in turn](state.md#ranks-that-update-in-turn), pass
     `--rescue off`.
     """
 
@@ -378,7 +378,7 @@ class ResultEvent(LogEvent, tag="result", frozen=True, kw_only=True):
 class DivergedEvent(LogEvent, tag="diverged", frozen=True, kw_only=True):
     """The loss has not been finite for several steps, or is finite again.
 
-    Action: After a warning, [go back to the last good checkpoint](operating.md#a-loss-that-is-not-finite).
+    Action: After a warning, [go back to the last good checkpoint](training-reference.md#a-loss-that-is-not-finite).
     """
 
     step: int
