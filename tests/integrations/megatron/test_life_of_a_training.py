@@ -10,9 +10,11 @@ from pathlib import Path
 import pytest
 from safetensors.torch import load_file
 
-from ...faults.operator_commands import begin, outcome, perdure, steps_in
+from ...faults.harness import PERDURE
+from ...faults.operator_commands import begin, outcome, steps_in
 from ...mentions import Mentions
 from ...training_recipes import Recipes
+from ...warm import run_warm
 from .held_jobs import release
 from .jobs import DEADLINE_S, resumed_from, weights
 from .writer_jobs import lines
@@ -41,8 +43,8 @@ def test_the_recipes_work_in_turn(pretrain, plain, tmp_path, monkeypatch):
         return job
 
     def run_command(*words):
-        code, output = perdure(first, *words)
-        assert code == 0, output
+        done = run_warm([PERDURE, *words], torch=False)
+        assert done.returncode == 0, done.stdout + done.stderr
 
     def ask_before(step, action):
         first.wait_for((home / f"hold:0:{step}").exists, f"step {step}", DEADLINE_S)
