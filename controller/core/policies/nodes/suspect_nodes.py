@@ -8,7 +8,8 @@
    confirms it. It is refuted if the failure follows the ranks to another node, in this attempt or after a requeue.
    Until the job makes progress, that failure then makes no further node suspect. For an error of the script's own,
    the exclusion is only a trial: no requeue avoids the node unless the training has advanced without it.
-   An outage ends the experiment without a result: the node is cleared, but may become suspect again.
+   An outage ends the experiment without a result: the node is cleared, but may become suspect again. So does another
+   error that keeps coming from the last hot spare, because only the node on trial can give that one its trial.
 4. A slot that always fails first is suspect even if other nodes fail similarly. A job of one node has only this rule.
 """
 
@@ -18,6 +19,7 @@ from msgspec.structs import replace
 
 from .....protocol.faults import DEVICE_FAULT, Fault, FaultKind
 from .....protocol.host.text import counted
+from .....protocol.names import NO_ROUND
 from ...state.blame import RootCause, symptom_of
 from ...state.doubts import Reason
 from ...state.job_state import JobState
@@ -182,17 +184,48 @@ def _readmit(job: JobState, exclusion: Exclusion) -> None:
 
 def replaceable_slots(job: JobState, blame: RootCause) -> list[SlotRecord]:
     """Return the slots that the repeated failures come from, if hot spares can replace them."""
+    slots = _suspect_slots(job, blame)
+    is_replaceable = slots and spares.can_replace(job, slots, _reason_for(blame), also=_untried_slots(job, blame))
+    return slots if is_replaceable else []
+
+
+def has_spent_spare(job: JobState, blame: RootCause) -> bool:
+    """Whether a suspect node could be replaced, if the hot spares had not gone to nodes that a requeue avoids."""
+    if node_to_avoid(job, blame) is None:
+        return False
+    avoided = (record for node in job.nodes_to_avoid() for record in job.roster.slots_on(node))
+    renewed = [record for record in avoided if record.is_excluded and record not in job.round.rank_of]
+    slots = _suspect_slots(job, blame)
+    return bool(slots and renewed) and spares.can_replace(job, slots, _reason_for(blame), also=renewed)
+
+
+def _suspect_slots(job: JobState, blame: RootCause) -> list[SlotRecord]:
     record = job.round.assignments.get(blame.cause.rank)
     if record is None or record.is_excluded or blame.cause.fault.of_job:
         return []
-    node = suspect_node(job)
     if _is_one_slot(job, blame) and _may_suspect_slot(job, blame.cause.fault):
-        slots = job.excluded_with(record)
-    elif node is not None:
-        slots = job.roster.slots_on(node)
-    else:
+        return job.excluded_with(record)
+    node = suspect_node(job)
+    return [] if node is None else job.roster.slots_on(node)
+
+
+def _untried_slots(job: JobState, blame: RootCause) -> list[SlotRecord]:
+    """Return the slots whose trial another error of the script's own keeps from a result, and which could return."""
+    cause = blame.cause.fault
+    if has_one_node(job) or not is_own_error(cause):
         return []
-    return slots if spares.can_replace(job, slots, _reason_for(blame)) else []
+    # Each error gets one trial in an attempt, or two nodes would take turns.
+    if any(exclusion.round != NO_ROUND for exclusion in open_exclusions(job, symptom_of(cause))):
+        return []
+    others = [reason for reason in job.nodes.reasons() if reason.effect.excludes and reason is not Reason.ON_TRIAL]
+    waiting = (record for record in job.nodes.slots_with(Reason.ON_TRIAL) if record.waits_for(job.completed))
+    return [record for record in waiting if not job.nodes.has(record, *others)]
+
+
+def _call_off_trials(job: JobState, slots: list[SlotRecord]) -> None:
+    job.nodes.clear(Reason.ON_TRIAL, slots)
+    for node in dict.fromkeys(record.node for record in slots):
+        job.acquit(node, "the training has not advanced without it, and another error keeps coming from another node")
 
 
 def _reason_for(blame: RootCause) -> Reason:
@@ -203,6 +236,8 @@ def replace_suspects(job: JobState, blame: RootCause) -> None:
     """Exclude the `replaceable_slots`."""
     budget = job.budget
     slots = replaceable_slots(job, blame)
+    if not spares.can_replace(job, slots, _reason_for(blame)):
+        _call_off_trials(job, _untried_slots(job, blame))
     why = _describe_streak(job)
     if _is_one_slot(job, blame):
         why = f"{counted(budget.streak.count, 'identical failure')} in {blame.cause.fault.slot} without progress"

@@ -84,12 +84,14 @@ def _end(job: JobState, blame: RootCause, reason: str, timeout: ExpiredTimeout |
 
 
 def _has_missed_trial(job: JobState, blame: RootCause) -> bool:
-    """Whether a hot spare could try the failing ranks, but failures of the infrastructure have used up the restarts."""
+    """Whether a hot spare could have tried the failing ranks, but other faults have used up the spares or restarts."""
     budget = job.budget
     cause = blame.cause.fault
-    if budget.restarts_left(job.settings) > 0 or budget.infrastructure.first_round is None:
-        return False
     if script_errors.is_bug(cause, repeated=budget.has_recurred(cause)):
+        return False
+    if suspect_nodes.has_spent_spare(job, blame):
+        return True
+    if budget.restarts_left(job.settings) > 0 or budget.infrastructure.first_round is None:
         return False
     return bool(suspect_nodes.replaceable_slots(job, blame))
 

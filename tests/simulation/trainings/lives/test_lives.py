@@ -48,6 +48,8 @@ FOUND_SEEDS = {
     16093: Exemption.SPENT_REQUEUE,  # three bad nodes, behind an outage of 25 minutes
     16415: None,
     16517: None,
+    16676: None,
+    16794: None,
     40026: None,
 }
 """Lives that have broken a rule, each with the reason if it needs a human. A new kind of incident changes them all."""

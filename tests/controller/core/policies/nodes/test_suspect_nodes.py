@@ -9,11 +9,13 @@ from perdure.protocol.exit_codes import ExitCode
 from perdure.protocol.faults import FaultKind
 from perdure.protocol.reports.position import STOPPED, Position
 
+from .....mentions import Mentions
 from ...harness import CoreHarness
 from ..failing_nodes import SETTINGS, excluded, fail, fail_on, fail_to_the_end, raise_in, started
 
 FABRIC = {"error": "RuntimeError", "message": "RuntimeError: cudaGetDeviceCount() has failed with error 802"}
 DATA = {"error": "ValueError", "message": "ValueError: a bad sample"}
+CACHE = {"error": "RuntimeError", "message": "RuntimeError: the cache has a wrong checksum"}
 DEEP_EP = "DeepEP error: timeout (dispatch CPU)"
 NVLINK = "CUDA error: Invalid access of peer GPU memory over nvlink or a hardware error"
 
@@ -199,7 +201,32 @@ def test_a_victim_gets_one_traceback_if_it_remains_the_root_cause(has_culprit):
 @pytest.mark.parametrize(("step", "avoided"), [(20, []), (21, ["host1"])])
 def test_a_trial_is_confirmed_only_beyond_the_steps_of_earlier_attempts(step, avoided):
     core = started(past=AttemptCarryover(step=20))
-    fail_on(core, "n1", error="RuntimeError", message="RuntimeError: the cache has a wrong checksum")
+    fail_on(core, "n1", **CACHE)
     core.report("n0/0", step=step)
     core.stop_at_once(ExitCode.REQUEUE, "the time limit is near")
     assert list(core.state.nodes_to_avoid()) == avoided
+
+
+def test_a_node_on_trial_returns_for_the_trial_of_the_last_spare():
+    core = started()
+    fail_on(core, "n1", **DATA)
+    fail_on(core, "n2", **CACHE)
+    assert (core.assigned, excluded(core)) == (["n0/0", "n0/1", "n1/0", "n1/1"], {"n2"})
+    core.report("n0/0", step=20)
+    core.stop_at_once(ExitCode.REQUEUE, "the time limit is near")
+    assert list(core.state.nodes_to_avoid()) == ["host2"]
+
+
+def test_two_nodes_with_errors_of_their_own_do_not_take_turns():
+    core = started(num_in_job_restarts=30)
+    for agent, fault in [("n1", DATA), ("n2", CACHE), ("n1", DATA)]:
+        fail_on(core, agent, **fault)
+    assert (core.ending[1], len(core.logged("suspect"))) == (Mentions("a bad sample"), 2)
+    assert not core.state.nodes_to_avoid()
+
+
+def test_a_node_on_trial_stays_out_while_another_spare_is_left():
+    core = started(spares=2)
+    fail_on(core, "n1", **DATA)
+    fail_on(core, "n2", **CACHE)
+    assert (core.assigned[2:], excluded(core)) == (["n3/0", "n3/1"], {"n1", "n2"})

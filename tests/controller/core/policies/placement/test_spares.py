@@ -153,6 +153,8 @@ def test_ranks_move_only_to_a_better_node_and_whenever_that_is_announced(move, d
     is_better = is_better or (not doubt.effect.excludes and doubt.mildness > MOVES[move].mildness)
     if (move, doubt) == (has_bad_path, Reason.SITS_OUT):
         is_better = True  # the first failure has ended that sit-out
+    if (move, doubt) == (keeps_raising, Reason.ON_TRIAL):
+        is_better = True  # the spare is no worse, and each of the two errors gets a trial
     has_moved = "n0/0" not in core.assigned
     assert has_moved == is_better
     lines = [command.text for command in core.commands if hasattr(command, "text")]

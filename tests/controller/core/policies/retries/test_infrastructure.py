@@ -327,6 +327,29 @@ def test_an_exception_gets_a_requeue_if_an_outage_has_left_no_restart_for_its_tr
 
 
 @pytest.mark.parametrize(
+    ("error", "slots", "code"),
+    [
+        ("RuntimeError", ["n1/0"], ExitCode.REQUEUE),
+        ("RuntimeError", ["n1/0", "n2/0"], ExitCode.NO_PROGRESS),
+        ("NameError", ["n1/0"], ExitCode.NO_PROGRESS),
+    ],
+)
+def test_an_exception_gets_a_requeue_if_a_bad_node_has_taken_the_spare_for_its_trial(error, slots, code):
+    core = running_job(max_rank_faults=None, num_job_retries_on_failure=2)
+    core.published(STEP)
+    own_error = {"error": error, "message": "the cache has a wrong checksum"}
+    while core.phase is JobPhase.RUNNING:
+        fault, failing = ({"kind": FaultKind.SIGNAL, "code": 11}, ["n0/0"])
+        if "n0/0" not in core.assigned:
+            fault, failing = own_error, slots
+        for slot in failing:
+            core.report(slot, step=STEP)
+            core.fault(slot, **fault)
+        core.settle()
+    assert (core.ending[0], excluded(core)) == (code, {"n0"})
+
+
+@pytest.mark.parametrize(
     ("agents", "code", "avoided"),
     [(["n5", "n3", "n3"], ExitCode.REQUEUE, {"n3"}), (["n3", "n5", "n3"], ExitCode.NO_PROGRESS, set())],
 )
