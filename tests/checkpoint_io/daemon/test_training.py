@@ -290,6 +290,13 @@ def test_the_stored_ranges_open_and_only_a_record_with_ranges_has_their_format(t
     assert versions == [2, 2, 1]
 
 
+def test_the_stored_repetition_and_rollback_to_a_frameworks_checkpoint_open():
+    record = read_training(STORED / "training-1-repeating" / IN_HOME).training
+    first, second, third = record.attempt_ids
+    assert record.rollbacks == (Rollback(10, first, second, launched_with=(None, None), is_frameworks=True),)
+    assert record.repeating == (third,)
+
+
 def test_the_stored_launch_opens_and_its_arguments_are_still_recognized():
     record = read_training(STORED / "training-1-launch" / IN_HOME).training
     arguments = arguments_of(["python", "train.py", "--fold", "0", "lr=0.1"])

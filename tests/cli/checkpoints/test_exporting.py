@@ -271,6 +271,12 @@ def test_the_tokenizers_files_are_exported_beside_the_model(capsys, tmp_path, is
     assert "other entries" not in output
 
 
+def test_the_stored_tokenizer_is_exported(export, tmp_path):
+    assert_same(export(STORED / "tokenizer-1"), {"w": torch.ones(2)})
+    for name in ("tokenizer.json", "templates/a.jinja"):
+        assert (tmp_path / "exports" / "out" / name).read_text() == name
+
+
 @pytest.mark.parametrize(
     ("trainer", "why"),
     [

@@ -1,7 +1,9 @@
 """`perdure rollback` and `perdure checkpoint --keep` in a real directory, with a stand-in for Megatron's writer."""
 
 import errno
+import shutil
 from contextlib import contextmanager
+from pathlib import Path
 
 import pytest
 
@@ -20,6 +22,8 @@ from ...mentions import Mentions
 from .simulated_megatron import Megatron, one_rank  # noqa: F401
 
 pytestmark = pytest.mark.usefixtures("one_rank")
+
+STORED = Path(__file__).parents[2] / "stored" / "megatron-abandoned-1"
 
 both_kinds = pytest.mark.parametrize("async_save", [False, True])
 
@@ -130,6 +134,15 @@ def test_the_commands_know_which_checkpoints_are_abandoned(tmp_path):
         megatron.train_step()
     rows = read_rows(tmp_path, None)
     assert (newest_row(rows).step, completeness(rows[-1])) == (4, "yes, but abandoned by a rollback")
+
+
+def test_the_stored_marks_still_name_their_branch(tmp_path):
+    shutil.copytree(STORED, tmp_path, dirs_exist_ok=True)
+    assert [row.step for row in read_rows(tmp_path, None) if row.is_abandoned] == [12, 16]
+    with gone_back(tmp_path, 12) as megatron:
+        assert offered(megatron) == [8]
+        megatron.train_step()
+    assert (megatron.tracked, marked(megatron, ABANDONED)) == (12, [16])  # both branches have the steps 4 and 8
 
 
 def test_a_later_non_persistent_checkpoint_is_abandoned_too(tmp_path):
