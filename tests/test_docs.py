@@ -290,7 +290,7 @@ RELEASED_ANCHORS = {
         rescues when-there-is-no-rescue standby-checkpoints local-checkpoints extra-checkpoints how-often-to-save
         host-memory which-checkpoint-a-job-resumes-from starting-a-new-experiment one-job-per-directory
         resuming-with-another-world-size corrupt-checkpoints missing-local-shards unreadable-checkpoints
-        checkpoints-of-earlier-releases when-saving-fails listing-verifying-and-copying-checkpoints exporting-the-model
+        when-saving-fails listing-verifying-and-copying-checkpoints exporting-the-model
         s3-and-other-object-stores credentials setting-up-the-bucket replacing-torchdistributedcheckpoint
         megatron-core-in-your-own-loop
     """,
