@@ -9,7 +9,6 @@ trained, and a generic GPT stands in for each configuration on the Hugging Face 
 Bridge's `perf_recipes` are benchmarks that save nothing, so they get a directory and an interval first.
 """
 
-import argparse
 import logging
 import os
 import re
@@ -17,7 +16,6 @@ import sys
 from collections import Counter
 from collections.abc import Iterator
 from importlib import import_module
-from itertools import islice
 from pathlib import Path
 from typing import Any, NamedTuple
 from unittest import mock
@@ -94,8 +92,8 @@ def judge(config: Any) -> Verdict:
     return Verdict(writer, untested_writer, by_default)
 
 
-def judge_package(package: str, limit: int | None) -> Iterator[Verdict]:
-    for module, name in islice(recipes_in(package), limit):
+def judge_package(package: str) -> Iterator[Verdict]:
+    for module, name in recipes_in(package):
         try:
             config = build(module, name)
         except Exception as error:
@@ -110,13 +108,10 @@ def judge_package(package: str, limit: int | None) -> Iterator[Verdict]:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--limit", type=int, metavar="N", help="judge only the first N recipes of each package")
-    options = parser.parse_args()
     os.environ["HF_HUB_OFFLINE"] = "1"
     logging.disable(logging.WARNING)
     bridge_imports.enter_package(PERF_RECIPES)
-    by_package = {package: list(judge_package(package, options.limit)) for package in (RECIPES, PERF_RECIPES)}
+    by_package = {package: list(judge_package(package)) for package in (RECIPES, PERF_RECIPES)}
     for package, verdicts in by_package.items():
         print(f"\n{package}")
         for title, reasons in zip(TITLES, zip(*verdicts, strict=True), strict=True):

@@ -60,6 +60,7 @@ RUNS = [
     Run("validation.py", "--quick --blocks=1 --calls=5"),
 ]
 WITH_BRIDGE = {"first_step.py", "megatron_recipes.py"}
+"""The second one is run by tests/integrations/megatron/test_checkpoint_features.py."""
 INSTALLER = "peer_packages.py"
 """It measures nothing, and would download packages."""
 
@@ -116,11 +117,3 @@ def test_the_first_step_is_timed_with_and_without_a_warm_up() -> None:
     assert done.returncode == 0, done.stderr
     (row,) = json.loads(done.stdout)["rows"]
     assert row["ratio"] > 0
-
-
-@pytest.mark.stub
-@pytest.mark.usefixtures("gpus")
-def test_recipes_of_both_packages_are_built_and_judged() -> None:
-    done = run_cold(PYTHON, BENCHMARKS / "megatron_recipes.py", "--limit=2")
-    assert done.returncode == 0, done.stderr
-    assert done.stdout.count("of 2 recipes") == 2 * 3, done.stdout
