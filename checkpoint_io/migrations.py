@@ -14,7 +14,6 @@ from pathlib import Path
 import msgspec
 
 from ..protocol.host.limited_reads import limited_lines
-from ..protocol.host.urls import is_store_url
 from ..protocol.training import NO_ID, training_id_of
 from .directory.training_file import has_checkpoints
 from .format.names import DCP_METADATA, MANIFEST, local_save
@@ -82,7 +81,7 @@ def misplaced_save(given: str, directory: Location) -> Location | None:
 
     It let a `..` in the path `given` cancel a link. `directory` is where the path leads.
     """
-    if is_store_url(given):
+    if os.pardir not in given.split(os.sep):
         return None
     former = Path(os.path.abspath(given))
     if former != directory and (former / MANIFEST).exists() and not (directory / DCP_METADATA).exists():
