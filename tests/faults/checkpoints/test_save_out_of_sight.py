@@ -73,4 +73,7 @@ def test_a_requeued_job_waits_for_its_save_and_does_not_create_it(launch, tmp_pa
     assert not save.exists()
     (tmp_path / "unmounted").rename(save)
     assert job.finish() == 0
-    assert [event.more["step"] for event in job.events("resumed")] == [0, step]
+    first, resumed = (event.more["step"] for event in job.events("resumed"))
+    assert first == 0
+    # The next attempt commits a later checkpoint if the kill came between its write and its commit.
+    assert resumed >= step if end is kill else resumed == step
