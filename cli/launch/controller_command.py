@@ -24,7 +24,7 @@ from ...controller.journal.counts import committed_home, past_of
 from ...controller.journal.format import JournalDamaged, JournalError
 from ...controller.journal.identity import job_identity
 from ...controller.journal.journal import OtherJob
-from ...controller.journal.leadership import STALE_S, Superseded, live_leader
+from ...controller.journal.leadership import Superseded, live_leader
 from ...controller.journal.lease import Condition, Lease, LeaseError, LeaseHeld, LeaseHolder
 from ...controller.journal.limits_file import LimitsFile
 from ...controller.journal.outages import despite_outages
@@ -53,7 +53,7 @@ from ...protocol.transport.wire import WireError, own_address, split_address
 from ...worker_runtime.agent.checkpoint_watch import look_for_checkpoints
 from .. import configuration, early_signals
 from ..printing import print_note
-from . import joining
+from . import joining, other_leader
 from .bad_nodes import bad_nodes, write_bad_nodes
 from .cluster_defaults import is_only_slurm_node, with_replacement_timeout
 from .launcher import add_job_arguments, array_element, find_job, find_node, find_run_dir
@@ -305,9 +305,7 @@ def _await_turn(
             require_own_journal(directory.journal, job)
         _announce_waiting(f"controller incarnation {leader[1]}")
         has_waited = True
-        watch_s = max(STALE_S, min(settings.takeover_timeout, settings.heartbeat_timeout))
-        while directory.unfinished_attempt() <= attempt and live_leader(directory.path, attempt, watch_s):
-            pass
+        other_leader.wait_for_its_end(directory, attempt, settings)
     directory.await_lookups()
     end = JobEnd.read(directory.verdict) if has_waited or os.environ.get(RESTARTED) == AFTER_JOINING else None
     if end is None and not (has_waited and directory.unfinished_attempt() > (replaced_in or attempt)):

@@ -238,6 +238,37 @@ def network() -> Iterator[Network]:
     made.remove()
 
 
+def test_a_waiting_controller_does_not_replace_a_leader_whose_mount_stalls(
+    mounts: Mounts, launch: Callable[..., Job], tmp_path: Path
+) -> None:
+    first, second = (mounts.mount(mounts.source.with_name(name)) for name in ("first", "second"))
+    view = tmp_path / "view"
+    view.symlink_to(first)
+    prefix = ["unshare", "--mount", "sh", "-c", f'mount --bind {view} {mounts.source} && exec "$@"', "sh"]
+    run_dir = mounts.source / "run"
+    job = launch(nodes=("n0", "n1"), nproc=1, run_dir=run_dir, prefixes={"controller": prefix}, takeover_timeout=3)
+    job.wait_round(0)
+    wait_phase(job, "running")
+    leader = job.controller
+    view.unlink()
+    view.symlink_to(second)
+    job.start_controller()
+    wait_output(job, "this controller waits until it exits", name="controller")
+
+    server = mounts.daemons[first]
+    freeze(server.pid)
+    try:
+        job.wait_for(
+            lambda: "still answers" in job.output("controller") or job.endpoint()["incarnation"] > 1, "the decision"
+        )
+    finally:
+        server.send_signal(signal.SIGCONT)
+    assert job.finish() == 0
+    assert leader.wait(120) == 0
+    assert job.endpoint()["incarnation"] == 1
+    job.assert_rounds(1)
+
+
 @pytest.mark.netns
 @pytest.mark.alone
 def test_one_controller_leads_after_a_partition_with_separate_locks(
