@@ -14,7 +14,12 @@ class Intended(NamedTuple):
     rows: dict[str, dict[str, list]]
 
 
-INTENDED = ()
+INTENDED = (
+    Intended(
+        "The checkpoint before a resume that is not exact stays, and does not count towards `most_recent_k`.",
+        {"own_optimizer_keyed_by_id": {"checkpoints": ["5 9 >9", "5 9 10 12 >12"]}},
+    ),
+)
 
 
 def problems(name, released, current, intended=INTENDED):
