@@ -108,10 +108,12 @@ def test_bridges_writer_undoes_a_rollback_that_fails_and_stays_on_the_new_branch
     for fault in (failure, kill):  # a fault occurs only while its file is missing
         fault.touch()
     checkpoint = BRIDGES | {"async_save": True, "save_interval": 4}
-    given = options("dp", [*holds(6, 9), "barrier:5", failure.name, kill.name], train=SHORT, checkpoint=checkpoint)
+    given = options("dp", [*holds(5, 6, 9), "barrier:5", failure.name, kill.name], train=SHORT, checkpoint=checkpoint)
     job = pretrain(given, standby_interval=1)
+    wait_before(job, 5)
+    save(job, 5)  # held ranks cannot finish the asynchronous save of step 4, but this command waits for it
     wait_before(job, 6)
-    job.wait_for(lambda: saved(job, "checkpoint") == [4], "the first commit")
+    assert saved(job, "checkpoint") == [4, 5]
     failure.unlink()
     assert "the rollback is undone" in save(job, 6, 4, action="rollback", code=1)
     wait_before(job, 9)

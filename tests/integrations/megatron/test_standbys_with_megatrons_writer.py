@@ -103,7 +103,7 @@ def test_they_need_no_setting_also_with_the_launchers_directory(pretrain, tmp_pa
 
 @release
 def test_megatron_lm_resumes_exactly(pretrain, plain):
-    arguments = f"{OVERLAPS} --save checkpoints --save-interval 4 --save-retain-interval 8"
+    arguments = f"{OVERLAPS} --save checkpoints --save-interval 4 --dist-ckpt-optim-fully-reshardable"
     job = run_megatron_lm(pretrain, {"arguments": arguments, "faults": KILL}, standby_interval=1)
     assert resumed_from(job) == [0, 7]
     assert weights(job) == weights(plain({"arguments": OVERLAPS}, script=SCRIPT))
@@ -178,7 +178,8 @@ def test_megatron_lm_sends_experts_only_within_their_group(pretrain):
     experts = (
         "--num-experts 4 --expert-model-parallel-size 2 --disable-bias-linear --moe-token-dispatcher-type alltoall"
     )
-    arguments = f"{experts} --global-batch-size 8 --save checkpoints --save-interval 4 --save-retain-interval 8"
+    saves = "--save checkpoints --save-interval 4 --dist-ckpt-optim-fully-reshardable"
+    arguments = f"{experts} --global-batch-size 8 {saves}"
     given = {"arguments": arguments, "faults": KILL} | needing("counted_restore")
     job = run_features(pretrain, given, nproc=4, standby_interval=1)
     assert resumed_from(job) == [0, 7]
