@@ -67,6 +67,7 @@ def test_a_requeued_job_waits_for_its_save_and_does_not_create_it(launch, tmp_pa
     job.wait_log("checkpoint")
     end(job)
     step = int((save / "latest_checkpointed_iteration.txt").read_text())
+    begun = {int(each.name.removeprefix("iter_").partition(".")[0]) for each in save.glob("iter_*")}
     save.rename(tmp_path / "unmounted")
     job.start()
     assert job.wait_log("training", "waiting")["text"] == Mentions("committed step", str(save))
@@ -76,4 +77,5 @@ def test_a_requeued_job_waits_for_its_save_and_does_not_create_it(launch, tmp_pa
     first, resumed = (event.more["step"] for event in job.events("resumed"))
     assert first == 0
     # The next attempt commits a later checkpoint if the kill came between its write and its commit.
+    assert resumed in begun
     assert resumed >= step if end is kill else resumed == step

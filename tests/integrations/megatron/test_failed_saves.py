@@ -159,7 +159,7 @@ def test_a_failed_save_changes_nothing_and_is_retried(pretrain, undisturbed, sav
 @release
 @pytest.mark.parametrize("how", ["", "--async-save --use-persistent-ckpt-worker"])
 def test_megatron_lm_does_the_same(pretrain, plain, save, how):
-    saves = f"--save checkpoints --save-interval 4 --save-retain-interval 8 {how}"
+    saves = f"--save checkpoints --save-interval 4 --save-retain-interval 8 --dist-ckpt-optim-fully-reshardable {how}"
     faults = ["fill_but_little:0:5", "free:0:9", "break_tail:0:10"]
     given = {"arguments": f"{OVERLAPS} {saves}", "faults": faults, "reports_saves": True}
     job = run(pretrain, given, script=MEGATRON_LM)

@@ -257,13 +257,16 @@ def test_the_copy_in_save_serves_only_the_same_training(pretrain, plain, undistu
 
 @release
 @pytest.mark.stub
-def test_a_stored_copy_still_resumes(pretrain, undisturbed, tmp_path):
+def test_a_stored_copy_still_resumes(pretrain, plain, tmp_path):
     with tarfile.open(HERE.parents[1] / "stored" / "megatron-standby-1.tar.xz") as archive:
         archive.extractall(tmp_path / "home" / "checkpoints", filter="data")
     # The sample's data had another path, so it counts as another recipe's unless the job names its step.
     named = {"save": tmp_path / "home" / "checkpoints", "ckpt_step": 7}
-    job = run(pretrain, options(train=SHORT, checkpoint=TUNED), nproc=1, **named)
-    assert (resumed_from(job), weights(job)) == ([7], undisturbed(nproc=1, train=SHORT))
+    # The sample was computed with AVX-512. A CPU with AMX rounds the products of bf16 matrices differently.
+    kernels = {"ONEDNN_MAX_CPU_ISA": "AVX512_CORE"}
+    given = options(train=SHORT, checkpoint=TUNED)
+    job = run(pretrain, given, nproc=1, env=kernels, **named)
+    assert (resumed_from(job), weights(job)) == ([7], weights(plain(given, nproc=1, env=kernels)))
 
 
 @release

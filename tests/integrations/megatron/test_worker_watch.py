@@ -15,6 +15,10 @@ release = pytest.mark.release
 
 ASYNC = {"fully_parallel_save": False, "async_save": True}
 """Checkpoint options that keep Bridge's writer."""
+MEGATRON_LM_ASYNC = (
+    "--save checkpoints --save-interval 4 --dist-ckpt-optim-fully-reshardable --async-save --use-persistent-ckpt-worker"
+)
+"""Arguments that keep Megatron-LM's writer."""
 
 
 def run(pretrain, given, code=0, **settings):
@@ -65,9 +69,8 @@ def test_a_preemption_still_saves(pretrain, faults):
 
 @release
 def test_megatron_lm_does_the_same(pretrain, plain):
-    saves = "--save checkpoints --save-interval 4 --save-retain-interval 4 --async-save --use-persistent-ckpt-worker"
     faults = ["kill_worker:1:2", "block_write:0:8", "kill_worker:0:9", "kill_in_copy:1:12"]
-    job = run(pretrain, {"arguments": f"{OVERLAPS} {saves}", "faults": faults}, standby_interval="off")
+    job = run(pretrain, {"arguments": f"{OVERLAPS} {MEGATRON_LM_ASYNC}", "faults": faults}, standby_interval="off")
     assert (resumed_from(job), tracked_step(job)) == ([0, 9], 12)
     assert weights(job) == weights(plain({"arguments": OVERLAPS}, script=MEGATRON_LM))
 
@@ -94,8 +97,7 @@ def test_a_request_that_cannot_reach_the_worker_makes_the_saves_synchronous(pret
 @release
 @pytest.mark.stub
 def test_megatron_lm_saves_synchronously_too(pretrain):
-    saves = "--save checkpoints --save-interval 4 --save-retain-interval 4 --async-save --use-persistent-ckpt-worker"
     env = {"PYTORCH_CUDA_ALLOC_CONF": "expandable_segments:True"}
-    job = run(pretrain, {"arguments": f"{OVERLAPS} {saves}", "faults": []}, env=env, standby_interval="off")
+    job = run(pretrain, {"arguments": f"{OVERLAPS} {MEGATRON_LM_ASYNC}", "faults": []}, env=env, standby_interval="off")
     assert (resumed_from(job), steps(job)) == ([0], [4, 8, 12])
     assert len(lines(job, "synchronously")) == 1
