@@ -89,6 +89,7 @@ class Searches:
         if self.are_repeated and trainer.state.fn == "fit" and not is_tuning(trainer):
             self._skip(finder)
             return
+        self._training.note_search()
         phases = self._training.phases
         # A search without a suggestion leaves the earlier result in the model.
         assigned: dict[str, Any] = dict(self._results.get(finder.state_key, {}).get("assigned", {}))

@@ -117,6 +117,7 @@ class FunctionScope(ExitStack):
     Attributes:
         kept: Values that last for all rounds of the function in this process.
         is_elastic, longest_setup_s, other_options, compares_rates: See `Directive`.
+        has_searched: Whether a framework's search has run in this round, from which a learning rate may derive.
         has_loop: Whether a loop has begun in this round.
         is_leaving: Returns whether the trainer has learned of a stop, from `must_save` or in a signal handler.
         is_in_step: Returns whether the body of the loop is running.
@@ -133,6 +134,7 @@ class FunctionScope(ExitStack):
         self.longest_setup_s = 0.0
         self.other_options: tuple[str, ...] = ()
         self.compares_rates = False
+        self.has_searched = False
         self.has_loop = False
         self.is_in_step: Callable[[], bool] = lambda: False
         self.keep_random: Callable[[], None] = lambda: None

@@ -125,3 +125,41 @@ def test_the_same_command_with_another_rate_does_not_get_the_earlier_model(launc
     if framework == "loop":
         assert "no step ran" not in run(RATE="0.01", EPOCHS="3")
         assert "no step ran" in run(RATE="0.01", EPOCHS="3"), "the job that has finished the training had this rate"
+
+
+TUNER = """
+import lightning.pytorch as pl
+
+class Model(pl.LightningModule):
+    def training_step(self, batch):
+        return self.layer(batch["x"]).square().mean()
+
+    def configure_optimizers(self):
+        return torch.optim.SGD(self.parameters(), self.lr)
+
+model = Model()
+model.layer = torch.nn.Linear(3, 1)
+model.lr = rate
+loader = DataLoader(data, 4)
+trainer = pl.Trainer(max_epochs=5, accelerator="cpu", logger=False)
+if "MAX_LR" in os.environ:
+    max_lr = float(os.environ["MAX_LR"])
+    pl.tuner.Tuner(trainer).lr_find(model, loader, max_lr=max_lr, num_training=15, early_stop_threshold=None)
+Path("rate").write_text(str(model.lr))
+trainer.fit(model, loader)
+"""
+
+
+@pytest.mark.release
+def test_a_rate_that_lightnings_tuner_has_found_is_not_compared(launch, tmp_path):
+    """`MAX_LR` stands for the noise of a GPU, and its absence for a script that searches only in its first job."""
+    script = tmp_path / "tuner.py"
+    script.write_text(f"{HEAD}{TUNER}")
+    command = attached("lightning", [sys.executable, str(script)], os.environ)
+    rates = set()
+    for variables in ({"MAX_LR": "0.1"}, {"MAX_LR": "0.01"}, {}):
+        job = launch("", command=command, env=OFFLINE | variables, torch=True, nproc=1, save=tmp_path / "saved")
+        assert job.wait_end() == 0, job.output()
+        assert ("no step ran" in job.output()) == bool(rates)
+        rates.add((tmp_path / "rate").read_text())
+    assert len(rates) == 3

@@ -168,6 +168,10 @@ class FrameworkRound:
         """Log that the script's choice of a checkpoint is replaced by perdure's."""
         self.log(f"resuming from perdure's checkpoint instead of {option}; to use that, set another save directory")
 
+    def note_search(self) -> None:
+        """Note that the framework searches for an option, so that another learning rate proves no edit."""
+        scope_of(self.round).has_searched = True
+
     def refuse(self, text: str) -> NoReturn:
         """End the job with an error that no restart would cure."""
         raise refuse_script(text)

@@ -372,7 +372,13 @@ class Changes(LateState):
                     yield node.name_of(key), node, key, built
 
     def _given_rates(self) -> dict[str, float]:
-        """Return the rates with which the optimizers were constructed. No scheduler or restore changes those."""
+        """Return the rates with which the optimizers were constructed. No scheduler or restore changes those.
+
+        After a search there are none, because the script's next job may find another rate, or skip the search.
+        """
+        round = current_round()
+        if round is not None and scope_of(round).has_searched:
+            return {}
         rates: dict[str, float] = {}
         for node in self.graph.nodes.values():
             if not is_a(node.value, Optimizer):
