@@ -113,6 +113,11 @@ def tasks_of_step(environ: Mapping[str, str]) -> int:
     return tasks if tasks and in_slurm_step(environ) else 1
 
 
+def is_whole_step(environ: Mapping[str, str], place: AgentIdentity) -> bool:
+    """Whether the job consists of all tasks of this Slurm step. If not, SLURM_PROCID may choose an experiment."""
+    return in_slurm_step(environ) and place.agents == tasks_of_step(environ)
+
+
 def array_element(environ: Mapping[str, str], name: str | None) -> str:
     """Return `ARRAYID_INDEX` in a job array, and otherwise an empty string. `name` is the user's --job, if any.
 

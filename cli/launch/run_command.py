@@ -28,7 +28,7 @@ from .active_python import advice_for_failed_import
 from .container_prefix import LOST, check_requeue_command, has_lost_variables
 from .container_runs import check_run_dir
 from .launch_registry import sibling_name
-from .launcher import AgentIdentity, add_job_arguments, find_place, find_run_dir
+from .launcher import AgentIdentity, add_job_arguments, find_place, find_run_dir, is_whole_step
 from .peer_options import ignoring
 from .private_runs import describe_move, move_if_exposed
 from .slurm_step import Membership, export_job_name, join_allocation
@@ -187,6 +187,7 @@ def main(args: argparse.Namespace) -> int:
         logs=args.logs,
         role=args.role or "default",
         virtual_local_rank=bool(args.virtual_local_rank),
+        is_whole_step=is_whole_step(os.environ, place),
         numa_binding=args.numa_binding or "",
         has_macros=args.program[0] != "--",
         local_addr=local_addr,

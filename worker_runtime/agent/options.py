@@ -85,6 +85,8 @@ class AgentOptions:
     """The ranks' ROLE_NAME."""
     virtual_local_rank: bool = False
     """Each rank sees only its own GPU, and has LOCAL_RANK=0."""
+    is_whole_step: bool = False
+    """The job's agents are all tasks of one Slurm step."""
     numa_binding: str = ""
     """The value of torchrun's --numa-binding; empty without that option."""
     has_macros: bool = False

@@ -6,12 +6,15 @@ was taken for an unmodified script, or a later controller has other settings. Th
 assignment, which is early enough because the NCCL variables are read when a process group is created.
 """
 
+import json
+
 from ...protocol.control.script_requests import MEGATRON_UNTESTED, SCRIPT_SAVE
 from ...protocol.log_events.job import GpusEvent, ThreadsEvent
 from ...protocol.messages.log_line import LogLine
 from ...protocol.run_files.editions import EDITION
 from ...protocol.settings import Settings
 from ..shared.environment_rules import TORCHRUN_DEFAULTS, describe_defaults, nccl_defaults, too_few_gpus
+from ..shared.slurm_variables import SOURCES, find_sources
 from ..shared.stderr import ROUTED_OUTPUT
 from ..startup.kept_files import KEPT_CODE
 from .options import AgentOptions
@@ -30,8 +33,10 @@ class RankEnvironment:
         if options.logs.has_streams or options.logs.shown:
             ours[ROUTED_OUTPUT] = "1"
         self._common = {**threads, **options.environ, **ours}
-        for name in (EDITION, KEPT_CODE):  # a rank of another job may have launched this one
+        for name in (EDITION, KEPT_CODE, SOURCES):  # a rank of another job may have launched this one
             self._common.pop(name, None)
+        if options.is_whole_step:
+            self._common[SOURCES] = json.dumps(find_sources(options.environ, options.slots))
         if options.command[1:2] != ("-u",):
             # Python would hold back what it prints to a pipe, and lose it when the rank is killed.
             self._common.setdefault("PYTHONUNBUFFERED", "1")

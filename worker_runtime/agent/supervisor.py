@@ -30,6 +30,7 @@ from ...protocol.settings import OFF, Settings
 from ...protocol.transport.wire import listen_address
 from ..shared.beat_page import W_AUTO, W_EXPECTS_FUNCTION
 from ..shared.environment_rules import Environ
+from ..shared.slurm_variables import with_slurm
 from ..shared.stacks import library_call_of
 from .context import AgentContext
 from .first_store import FirstStore
@@ -219,7 +220,7 @@ class RankSupervisor:
         environ = {
             **self.environment.base,
             **of_edition,
-            **variables,
+            **with_slurm(variables, self.environment.base),
             **self._detection_variables(action),
             **self._store_variables(),
             **self.environment.of_rank(index, log.error_file),

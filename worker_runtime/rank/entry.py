@@ -28,6 +28,7 @@ from ..collectives.timed_calls import Hook
 from ..identity import install_patches, same_run
 from ..results.validation import Results
 from ..shared import beat_page as beats
+from ..shared.slurm_variables import with_slurm
 from ..shared.stderr import print_line
 from ..shared.threads import is_main_thread
 from ..shared.torchrun_variables import FIRST_PORT, size_variables, spare_variables
@@ -337,13 +338,13 @@ class _SupervisedCall:
                 order = next_order
         if order.spare_rank is not None:
             nodes = order.world[1] if order.world else order.spare_rank
-            os.environ.update(spare_variables(order.spare_rank, nodes))
+            os.environ.update(with_slurm(spare_variables(order.spare_rank, nodes), os.environ))
         if order.dismisses and self._caller.spare_mode is SpareMode.WAITS:
             _dismiss(order.reason)
         if order.exits or order.code != 0:
             raise SystemExit(order.code)  # no rank runs the rest of the script, so a hot spare must not either
         if order.world is not None:  # the script may derive the next function's configuration from these
-            os.environ.update(size_variables(*order.world))
+            os.environ.update(with_slurm(size_variables(*order.world), os.environ))
         return None
 
     def _finish(self, round_run: RoundRun, order: Finish) -> Any:

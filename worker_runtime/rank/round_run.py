@@ -73,6 +73,7 @@ from ..resume_check.check import Doubt, RoundCheck
 from ..shared import beat_page as beats
 from ..shared import start_times
 from ..shared.beat_page import W_STEP, note_save
+from ..shared.slurm_variables import with_slurm
 from ..shared.torchrun_variables import SPARE, round_variables
 from .checkpoints import Checkpoints
 from .commands.rollback_check import verify_share
@@ -426,7 +427,7 @@ class RoundRun:
         torch = _imported_torch()
         if torch is not None:
             self._had_gradients = torch.is_grad_enabled()
-        variables = round_variables(enter)
+        variables = with_slurm(round_variables(enter), os.environ)
         os.environ.update(variables)
         os.environ.pop(SPARE, None)
         runtime.stop_signal.take(enter.settings)

@@ -1,5 +1,7 @@
 """What may be imported before a process has a rank: by the fork server, and by a hot spare."""
 
+from . import slurm_variables
+
 LATE_MODULES = (
     "perdure.checkpoint_io.api.checkpointer",
     "perdure.checkpoint_io.restore.fetch_client",
@@ -20,6 +22,7 @@ LATE_NAMES = frozenset(
         "MASTER_ADDR",
         "MASTER_PORT",
         "CUDA_VISIBLE_DEVICES",
+        *slurm_variables.NAMES,
     }
 )
 LATE_PREFIXES = ("PERDURE_", "_PERDURE_", "ROLE_", "TORCHELASTIC_")

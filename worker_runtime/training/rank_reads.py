@@ -19,6 +19,7 @@ from ...protocol.user_code import LIBRARIES, is_library
 from ..cpython.frames import callers
 from ..rank.process_hooks import current_round
 
+NAMES = ("RANK", "SLURM_PROCID")
 GETTERS = {
     "collections.abc": ("get",),
     "os": ("getenv",),
@@ -39,7 +40,7 @@ def watch_rank_reads() -> None:
 
     def watched(original: Callable[[Any, Any], Any]) -> Callable[[Any, Any], Any]:
         def get_item(environ: Any, name: Any) -> Any:
-            if name.__class__ is str and name == "RANK" and not RankReads.has_read and current_round() is None:
+            if name.__class__ is str and name in NAMES and not RankReads.has_read and current_round() is None:
                 RankReads.has_read = _is_script(sys._getframe(1))  # pyright: ignore[reportPrivateUsage]
             return original(environ, name)
 

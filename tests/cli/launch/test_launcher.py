@@ -4,7 +4,7 @@ import socket
 
 import pytest
 
-from perdure.cli.launch.launcher import AgentIdentity, array_element, find_job, find_place
+from perdure.cli.launch.launcher import AgentIdentity, array_element, find_job, find_place, is_whole_step
 from perdure.protocol.names import AgentName
 
 BATCH = {
@@ -112,3 +112,10 @@ def test_array_elements_differ_unless_they_have_the_same_name(monkeypatch) -> No
     first, second = ({"SLURM_ARRAY_JOB_ID": "80", "SLURM_ARRAY_TASK_ID": index} for index in "12")
     assert [array_element(each, None) for each in (first, second, BATCH)] == ["80_1", "80_2", ""]
     assert array_element(first, "llama") == array_element(second | {"PERDURE_JOB": "llama"}, None)
+
+
+@pytest.mark.parametrize(("agents", "is_whole"), [(None, True), (4, True), (1, False), (8, False)])
+def test_a_job_may_be_a_part_of_a_step_or_span_several(agents, is_whole):
+    environ = step("1(x4)", 2, 2, 0, 4, "n2")
+    assert is_whole_step(environ, find_place(environ, None, agents)) == is_whole
+    assert not is_whole_step(BATCH, find_place(BATCH, None, agents))

@@ -3,8 +3,8 @@
 import pytest
 
 from ...suites import in_release
-from ..cluster import STEP
-from ..harness import kill_all_with
+from ..cluster import STEP, lose_node
+from ..harness import SCRIPT, kill_all_with
 
 
 @pytest.mark.parametrize("has_other_settings", [in_release(False), True])
@@ -64,3 +64,59 @@ def test_array_elements_continue_each_other_only_under_one_name(launch, tmp_path
 
     assert [run("1"), run("2")] == codes
     assert len(list(tmp_path.glob("saves/iter_*"))) == steps
+
+
+PLACE = """
+def place():
+    return {name: os.environ["SLURM_" + name] for name in ("PROCID", "NTASKS", "NODEID", "JOB_NUM_NODES")}
+"""
+RESILIENT = """
+emit("top", place=place(), own=os.environ["RANK"])
+run(enter=lambda round: emit("placed", round, place=place()))
+"""
+UNMODIFIED = """
+emit("placed", place=place())
+wait_flag("release")
+"""
+
+
+def step_of(tasks, per_node):
+    """Return the options of a job whose agents are the tasks of a step."""
+    counts = dict.fromkeys(("SLURM_NTASKS", "SLURM_STEP_NUM_TASKS"), str(tasks))
+    counts |= dict.fromkeys(("SLURM_JOB_NUM_NODES", "SLURM_STEP_NUM_NODES"), str(tasks // per_node))
+    counts["SLURM_STEP_TASKS_PER_NODE"] = f"{per_node}(x{tasks // per_node})"
+    places = {}
+    for task in range(tasks):
+        node, local = divmod(task, per_node)
+        numbers = {"SLURM_PROCID": str(task), "SLURM_NODEID": str(node), "SLURM_LOCALID": str(local)}
+        places[f"t{task}"] = numbers | {"PERDURE_NODE": f"n{node}"}
+    return {"nodes": list(places), "env": STEP | counts, "node_env": places, "network_interface": "lo"}
+
+
+def places_in(job, round):
+    placed = job.wait_round(round, "placed")
+    return [[int(value) for value in placed[rank].more["place"].values()] for rank in sorted(placed)]
+
+
+def test_a_task_that_is_a_rank_has_its_rank_in_slurms_variables(launch):
+    job = launch(PLACE + RESILIENT, nproc=1, active_world_size=2, **step_of(4, per_node=2))
+    assert places_in(job, 0) == [[0, 2, 0, 1], [1, 2, 0, 1]]
+    job.wait_running()
+    job.kill(job.wait_round(0)[0])
+    assert [place[:2] for place in places_in(job, 1)] == [[0, 2], [1, 2]]
+    assert job.wait_round(1)[0].slot.startswith("n1.")
+    assert job.finish() == 0
+    for started in job.events("top"):
+        assert (started.more["place"]["PROCID"], started.more["place"]["NTASKS"]) == (started.more["own"], "2")
+
+
+@pytest.mark.parametrize("is_unmodified", [True, in_release(False)])
+def test_a_task_that_is_a_node_has_its_place_among_the_active_nodes(launch, is_unmodified):
+    options = {"head": SCRIPT} if is_unmodified else {}
+    source = PLACE + (UNMODIFIED if is_unmodified else RESILIENT)
+    job = launch(source, nproc=2, active_world_size=2, **options, **step_of(2, per_node=1))
+    assert places_in(job, 0) == [[0, 1, 0, 1]] * 2
+    job.wait_running()
+    lose_node(job, "t0")
+    assert places_in(job, 1) == [[0, 1, 0, 1]] * 2
+    assert job.finish() == 0

@@ -24,6 +24,7 @@ def print_rank_0():
         ("os.environ['RANK']", True),
         ("os.environ.get('RANK', 0)", True),
         ("os.getenv('RANK')", True),
+        ("os.getenv('SLURM_PROCID')", True),
         ("get_rank_safe()", True),
         ("print_rank_0()", False),
         ("os.getenv('LOCAL_RANK')", False),
