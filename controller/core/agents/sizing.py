@@ -82,6 +82,21 @@ def largest(job: JobState) -> int | None:
     return None
 
 
+def awaits_agents(job: JobState) -> bool:
+    """Whether the first round has a reason to wait for a launched agent that is not present.
+
+    An agent that has never joined may only be slow, and any agent may have local checkpoints. Otherwise hot spares
+    take the place of a lost agent, as they would in a later round.
+    """
+    roster = job.roster
+    if roster.agents_not_lost() >= max(job.expected, 1):
+        return False
+    most = largest(job)
+    if most is None or len(roster.agents) < job.expected or job.has_local_tier:
+        return True
+    return count_usable(roster.remaining(job.settings.granularity), job.settings.segment_size) < most
+
+
 def expect_growth(job: JobState) -> None:
     """Set the timer of `phases/growing.py` if the job has more slots than ranks, and may use them."""
     wait_s = job.settings.grow_wait

@@ -25,9 +25,9 @@ from ..state.roster import COMING, LEAVING, SlotRecord, SlotStatus
 
 
 def _is_complete(job: JobState) -> bool:
-    """Whether all agents have joined, and every process has reached the restart barrier or exited."""
+    """Whether no agent is awaited, and every process has reached the restart barrier or exited."""
     roster = job.roster
-    if roster.agents_not_lost() < max(job.expected, 1) or roster.census.has_any(COMING | LEAVING):
+    if roster.census.has_any(COMING | LEAVING) or sizing.awaits_agents(job):
         return False
     return not any(roster.agents[name].evicted and not roster.agents[name].lost for name in job.leaving)
 

@@ -46,9 +46,8 @@ def announce(job: JobState) -> bool:
     if job.preview is not None or not roster.wants_preview or job.awaits_reconnection:
         return False
     slots = roster.not_lost()
-    missing = job.expected - roster.agents_not_lost()
     is_late = job.now >= job.timers.get(Timer.FORMING, inf)
-    if slots and missing <= 0:
+    if slots and not sizing.awaits_agents(job):
         job.disarm(Timer.PREVIEW)
         if not is_late and roster.has_any(_awaits_first_check, settings):
             return False

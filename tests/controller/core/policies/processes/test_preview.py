@@ -3,7 +3,7 @@
 import msgspec
 import pytest
 
-from perdure.controller.core.state.events import Attached
+from perdure.controller.core.state.events import Attached, LinkLost
 from perdure.controller.core.state.phase import JobPhase
 from perdure.protocol.exit_codes import ExitCode
 from perdure.protocol.messages.controller_agent import Phase, SlotPhase
@@ -69,6 +69,41 @@ def test_a_missing_agent_is_waited_for_once():
         core.reach_barrier("n0/0", "n0/1")
         assert core.phase is JobPhase.RUNNING
         assert len(core.logged("forming_late")) == 1
+
+
+@pytest.mark.parametrize("before_preview", [True, False])
+@pytest.mark.parametrize("lost", ["n0", "n2"])
+def test_hot_spares_take_the_place_of_a_lost_agent_at_once(lost, before_preview):
+    first, last = (agent for agent in ("n0", "n1", "n2") if agent != lost)
+    core = joined(lost, first, layout=(2, 2, 2), active_world_size=4)
+    if not before_preview:
+        join(core, last)
+    core.do(LinkLost(lost, dead=True))
+    if before_preview:
+        assert core.order(first).world_size == 0
+        join(core, last)
+    assert core.order(first).world_size == 4
+    slots = [f"{agent}/{index}" for agent in (first, last) for index in range(2)]
+    core.reach_barrier(*slots)
+    assert (core.phase, core.assigned) == (JobPhase.RUNNING, slots)
+
+
+@pytest.mark.parametrize(
+    "settings", [{}, {"active_world_size": 5}, {"active_world_size": 4, "non_persistent_local_ckpt_dir": "/local"}]
+)
+def test_a_lost_agent_is_awaited_for_its_ranks_or_its_local_checkpoints(settings):
+    core = joined("n0", "n1", layout=(2, 2, 2), **settings)
+    core.do(LinkLost("n0", dead=True))
+    join(core, "n2")
+    assert core.order("n1").world_size == 0
+
+
+def test_a_lost_agent_is_awaited_again_if_a_needed_process_dies():
+    core = joined("n0", "n1", "n2", layout=(2, 2, 2), active_world_size=4)
+    core.do(LinkLost("n0", dead=True))
+    core.reach_barrier("n1/0", "n1/1", "n2/0")
+    core.gone("n2/1")
+    assert core.phase is JobPhase.FORMING
 
 
 def test_too_few_agents_end_the_job_without_a_preview():
