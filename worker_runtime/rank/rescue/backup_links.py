@@ -5,7 +5,8 @@ needs matching calls in the same order. Here the sender waits for no other rank,
 even if the process is killed at once.
 
 A rank listens only while the replicas connect, and admits only those that sign a random token with the job's secret.
-It announces the token through the process group.
+It announces the token through the process group. Each connection has its own key, derived from the same two values.
+A backup's data is encrypted with AES-GCM, because a handshake of TLS or CurveZMQ would make the sender wait.
 """
 
 import hmac
@@ -35,7 +36,11 @@ _WORDS = struct.Struct(f"<{_ADDRESS.size // 8}q")
 _GREETING = struct.Struct("<32sq")
 """The signature and the sender's rank."""
 _HEADER = struct.Struct("<qQQQ")
-"""The step, the fingerprint, and the length and the checksum of the data."""
+"""The step, the fingerprint, and the length and the checksum of the data as it is sent."""
+_LABEL = struct.Struct("<qQ")
+"""The step and the fingerprint, which are authenticated but not encrypted."""
+_TAG_BYTES = 16
+"""What AES-GCM adds to the data."""
 
 
 class StateBackup(NamedTuple):
@@ -44,6 +49,40 @@ class StateBackup(NamedTuple):
     step: int
     fingerprint: int
     data: bytes
+
+
+class _Cipher:
+    """Encrypts or decrypts the backups of one connection, in their order. A job in plain text has no secret."""
+
+    def __init__(self, secret: str, token: bytes, rank: int) -> None:
+        """Raises ImportError if the job has a secret and the package cryptography is missing."""
+        self._aes = None
+        self._messages = 0
+        if secret:
+            from cryptography.exceptions import InvalidTag
+            from cryptography.hazmat.primitives.ciphers.aead import AESGCM
+
+            self._invalid_tag = InvalidTag
+            self._aes = AESGCM(hmac.digest(secret.encode(), b"backup key %d %b" % (rank, token), "sha256"))
+
+    def _next_nonce(self) -> bytes:
+        self._messages += 1
+        return self._messages.to_bytes(12)
+
+    def encrypt(self, backup: StateBackup) -> bytes:
+        if self._aes is None:
+            return backup.data
+        return self._aes.encrypt(self._next_nonce(), backup.data, _LABEL.pack(backup.step, backup.fingerprint))
+
+    def decrypt(self, step: int, fingerprint: int, data: bytes) -> StateBackup | None:
+        """Return None if the message is not the sender's next one."""
+        if self._aes is None:
+            return StateBackup(step, fingerprint, data)
+        try:
+            data = self._aes.decrypt(self._next_nonce(), data, _LABEL.pack(step, fingerprint))
+        except self._invalid_tag:
+            return None
+        return StateBackup(step, fingerprint, data)
 
 
 class BackupLinks:
@@ -60,7 +99,7 @@ class BackupLinks:
         self._master_addr = ""
         self._sockets = ExitStack()
         self._listener: socket.socket | None = None
-        self._outgoing: list[socket.socket] = []
+        self._outgoing: dict[socket.socket, _Cipher] = {}
         self._readers: list[tuple[socket.socket, threading.Thread]] = []
         self.received: dict[int, deque[StateBackup]] = {}
         self.is_broken = False
@@ -70,7 +109,8 @@ class BackupLinks:
         self._master_addr = master_addr
         host = ""
         port = 0
-        with suppress(OSError):
+        with suppress(OSError, ImportError):
+            _Cipher(self._secret, self._token, self._rank)  # a rank that cannot decrypt must not listen
             family, kind, _, _, master = socket.getaddrinfo(master_addr, 1, type=socket.SOCK_DGRAM)[0]
             with socket.socket(family, kind) as probe:
                 probe.connect(master)  # only selects a route
@@ -82,15 +122,16 @@ class BackupLinks:
         return _WORDS.unpack(_ADDRESS.pack(self._token, host.encode(), port))
 
     def connect(self, address: Sequence[int]) -> None:
-        """Connect to a result of `listen`. Raises OSError."""
+        """Connect to a result of `listen`. Raises OSError or ImportError."""
         token, host, port = _ADDRESS.unpack(_WORDS.pack(*address))
+        cipher = _Cipher(self._secret, token, self._rank)
         if not port:
             raise OSError("it could not open a port")
         host = host.rstrip(b"\0").decode() or self._master_addr
         link = self._sockets.enter_context(socket.create_connection((host, port), TIMEOUT_S))
         link.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         link.sendall(_GREETING.pack(self._sign(token, self._rank), self._rank), socket.MSG_NOSIGNAL)
-        self._outgoing.append(link)
+        self._outgoing[link] = cipher
 
     def accept(self, ranks: Collection[int]) -> None:
         """Accept the connections of `ranks`, and stop listening. A rank that could not connect reports that itself."""
@@ -114,18 +155,20 @@ class BackupLinks:
             return
         link.settimeout(None)  # `close` ends the wait
         self.received[rank] = deque(maxlen=2)
-        reader = threading.Thread(target=_read, args=(link, self.received[rank]), name="perdure-backup", daemon=True)
+        args = link, _Cipher(self._secret, self._token, rank), self.received[rank]
+        reader = threading.Thread(target=_read, args=args, name="perdure-backup", daemon=True)
         reader.start()
         self._readers.append((link, reader))
 
     def send(self, backup: StateBackup) -> None:
-        step, fingerprint, data = backup
-        for link in tuple(self._outgoing):
-            header = _HEADER.pack(step, fingerprint, len(data), xxh3_64_intdigest(data))
+        for link, cipher in tuple(self._outgoing.items()):
+            data = cipher.encrypt(backup)
+            header = _HEADER.pack(backup.step, backup.fingerprint, len(data), xxh3_64_intdigest(data))
             try:
-                link.sendall(header + data, socket.MSG_NOSIGNAL)
+                link.sendall(header, socket.MSG_NOSIGNAL | socket.MSG_MORE)  # joining the two would copy the data
+                link.sendall(data, socket.MSG_NOSIGNAL)
             except OSError:
-                self._outgoing.remove(link)
+                del self._outgoing[link]
                 self.is_broken = True
 
     def close(self) -> None:
@@ -135,16 +178,19 @@ class BackupLinks:
                 link.shutdown(socket.SHUT_RD)  # Linux still returns the queued data
             reader.join(TIMEOUT_S)
         self._readers = []
-        self._outgoing = []
+        self._outgoing = {}
         self._sockets.close()
 
 
 @RESCUES.tolerant()
-def _read(link: socket.socket, backups: deque[StateBackup]) -> None:
+def _read(link: socket.socket, cipher: _Cipher, backups: deque[StateBackup]) -> None:
     with suppress(OSError, struct.error), link.makefile("rb", buffering=1 << 16) as stream:
         while True:
             step, fingerprint, length, checksum = _HEADER.unpack(stream.read(_HEADER.size))
-            data = stream.read(min(length, BACKUP_LIMIT))
+            data = stream.read(min(length, BACKUP_LIMIT + _TAG_BYTES))
             if xxh3_64_intdigest(data) != checksum:
                 return
-            backups.append(StateBackup(step, fingerprint, data))
+            backup = cipher.decrypt(step, fingerprint, data)
+            if backup is None:
+                return
+            backups.append(backup)

@@ -91,6 +91,8 @@ class BackupExchange:
                 self._links.connect(rows[holder][len(own) :])
             except OSError as error:
                 self._link_failure = f"a rank cannot connect to its replica ({error}): allow TCP between the nodes"
+            except ImportError as error:
+                self._link_failure = f"a rank cannot encrypt its backups ({error}): install the package cryptography"
         self._compare(inputs, ranks)
         self._links.accept([rank for rank, ranks in holders.items() if self._own.rank in ranks])
 

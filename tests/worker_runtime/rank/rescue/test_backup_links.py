@@ -1,6 +1,7 @@
 """The connections that carry capsules."""
 
 import socket
+import sys
 from contextlib import closing
 
 import pytest
@@ -46,3 +47,39 @@ def test_a_rank_is_reached_by_a_name_that_its_own_node_resolves_to_loopback(monk
         sender.connect(address)
         holder.accept([1])
         assert 1 in holder.received
+
+
+@pytest.mark.parametrize("secret", ["job", ""])
+def test_backups_are_encrypted_unless_the_job_runs_in_plain_text(monkeypatch, secret):
+    sent = []
+    sendall = socket.socket.sendall
+
+    def record(link, data, flags):
+        sent.append(data)
+        sendall(link, data, flags)
+
+    monkeypatch.setattr(socket.socket, "sendall", record)
+    backups = [StateBackup(1, 7, b"the loader's position")] * 2
+    with closing(BackupLinks(0, secret)) as holder, closing(BackupLinks(1, secret)) as sender:
+        sender.connect(holder.listen("127.0.0.1"))
+        holder.accept([1])
+        for each in backups:
+            sender.send(each)
+        sender.close()
+        holder._readers[0][1].join(60)
+    assert list(holder.received[1]) == backups
+    _greeting, _header, first, _header, second = sent
+    assert (b"position" in first) == (not secret)
+    assert (first == second) == (not secret), "each message has its own nonce"
+
+
+def test_without_cryptography_a_rank_neither_listens_nor_sends(monkeypatch):
+    with closing(BackupLinks(0, "job")) as holder, closing(BackupLinks(1, "job")) as lacking:
+        address = holder.listen("127.0.0.1")
+        with monkeypatch.context() as patch:
+            patch.setitem(sys.modules, "cryptography.exceptions", None)
+            unopened = lacking.listen("127.0.0.1")
+            with pytest.raises(ImportError):
+                lacking.connect(address)
+        with pytest.raises(OSError, match="could not open a port"):
+            holder.connect(unopened)
