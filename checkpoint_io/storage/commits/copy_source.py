@@ -12,6 +12,7 @@ import xxhash
 
 from ...format import names
 from ...format.bundle import Bundle, NoBundle
+from ...format.marks import KEEP
 from ...format.pieces import COMMON
 from ...format.shards import read_all, read_commit_file, read_manifest
 from ...format.side_files import NamedFiles, files_for_copy
@@ -102,7 +103,9 @@ class CopySource:
             return b""
 
     def side_files(self) -> NamedFiles:
-        """Like `sidecar_files`, for the side files on which a resume depends."""
+        """Like `sidecar_files`, for the side files on which a resume depends, and for the mark KEEP."""
+        if KEEP in storage(self.directory).names():
+            yield KEEP, b""
         try:
             yield from files_for_copy(self._root, self.manifest.function or 0, self.manifest.save, self.directory)
         except ValueError as error:

@@ -41,6 +41,13 @@ def contents(folder):
     return {path.name: path.read_bytes() for path in folder.iterdir()}
 
 
+def test_the_mark_keep_is_copied_to_and_from_a_bucket(s3, save, tmp_path, capsys):
+    (save / "iter_0000010" / "KEEP").touch()
+    assert call(capsys, "copy", "--save", save, "--step", 10, s3.url)[0] == 0
+    assert call(capsys, "copy", "--save", s3.url, "--step", 10, tmp_path / "back")[0] == 0
+    assert (tmp_path / "back" / "iter_0000010" / "KEEP").exists()
+
+
 def test_copy_list_verify_and_prune(s3, save, tmp_path, capsys):
     run, archive = f"{s3.url}/run", f"{s3.url}/archive"
     assert call(capsys, "--save", run)[0] == 78

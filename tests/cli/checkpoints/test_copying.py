@@ -13,7 +13,7 @@ import pytest
 
 from perdure.checkpoint_io.directory.commit import commit
 from perdure.checkpoint_io.format.directory_key import make_key, path_of, read_keys
-from perdure.checkpoint_io.format.marks import mark_bad
+from perdure.checkpoint_io.format.marks import KEEP, mark_bad
 from perdure.checkpoint_io.format.names import data_name, saving_name
 from perdure.checkpoint_io.format.sidecar import CHUNK, Item, checkpoint_digest
 from perdure.cli.checkpoints.copying import CopyError, copy, open_source, take_key
@@ -38,6 +38,15 @@ def test_a_copy_is_a_valid_checkpoint(save: Path, tmp_path: Path, capsys: pytest
     code, _, err = call(capsys, "copy", "--save", to, "--step", 20, to)
     assert code == 1
     assert "already exists" in err
+
+
+def test_a_copy_of_a_kept_checkpoint_is_kept(save: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    to = tmp_path / "to"
+    (save / "iter_0000010" / KEEP).touch()
+    for step in (10, 20, 30):
+        assert call(capsys, "copy", "--save", save, "--step", step, to)[0] == 0
+    assert call(capsys, "prune", "--save", to, "--keep", 1, "--yes")[0] == 0
+    assert steps(to) == ["iter_0000010", "iter_0000030"]
 
 
 def test_a_file_of_several_chunks_is_copied_without_new_memory_for_each(tmp_path: Path) -> None:
