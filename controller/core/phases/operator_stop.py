@@ -83,9 +83,13 @@ def _cannot_wait(job: JobState) -> bool:
 
 def _carry_out(job: JobState, asked: StopAsked) -> None:
     stop = job.stop
+    text = ""
+    if stop.step > 0 and outcomes.is_stored(job, stop.step):
+        _, step = outcomes.current(job).stored
+        text = f"the checkpoint of step {step} is committed, and the job stops"
     job.disarm(Timer.SLOW_STOP)
     stopping.on_request(job, asked)
     stop.asked = None
     for name in stop.stoppers:
-        job.answer(Answer(name))
+        job.answer(Answer(name, text=text))
     stop.stoppers.clear()

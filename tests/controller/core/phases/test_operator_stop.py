@@ -6,7 +6,7 @@ from perdure.controller.core.state import wording
 from perdure.controller.core.state.events import StopAsked, Tick
 from perdure.controller.core.state.phase import JobPhase
 from perdure.protocol.control.operator_request import Action
-from perdure.protocol.control.script_requests import CommandLimits, FrameworkSave
+from perdure.protocol.control.script_requests import CommandLimits, FrameworkCheckpoint, FrameworkSave
 
 from ....mentions import Mentions
 from ..harness_with_operator import OperatedHarness
@@ -21,8 +21,8 @@ def asked(core=None, **fields):
     return core
 
 
-def is_final(core):
-    return core.order("n0").ends and not core.order("n0").tentative and core.outcome() == ""
+def is_final(core, outcome=""):
+    return core.order("n0").ends and not core.order("n0").tentative and core.outcome() == outcome
 
 
 def finished(core):
@@ -39,7 +39,7 @@ def test_the_job_ends_once_the_step_is_stored():
     all_report(core, awaits_stop=21)
     assert core.outcome() is None
     core.published(21)
-    assert is_final(core)
+    assert is_final(core, Mentions("step 21 is committed"))
     end = finished(core)
     assert (end.code, end.reason, end.remarks) == (143, "perdure stop by ada", {})
 
@@ -70,6 +70,15 @@ def test_the_failed_save_of_a_framework_calls_the_stop_off():
     core.do(FrameworkSave(round=0, step=21, directory="/old", error="ENOSPC"))
     core.report("n0/0", awaits_stop=0)
     assert trains_on(core)
+
+
+def test_the_command_names_the_step_that_a_framework_has_saved():
+    core = asked()
+    core.do(CommandLimits(round=0, saves_itself=True))
+    all_report(core, passed=20)
+    core.do(FrameworkCheckpoint(step=21, round=0, seconds=1.0))
+    all_report(core, awaits_stop=0)
+    assert is_final(core, Mentions("step 21 is committed"))
 
 
 def test_an_earlier_failure_does_not_keep_a_loop_running_that_saves_after_the_stop():
