@@ -33,6 +33,7 @@ from ..checkpoints.megatron_writer.save_workers import kill_workers, tracking_wo
 from ..checkpoints.origin import current_split, is_evaluation, recipe_digest
 from ..checkpoints.resume.external_loader import follow_external_loader
 from ..checkpoints.round_setup import RoundCheckpoints
+from ..checkpoints.writer_choice import has_foreign_manager
 from ..commands import SAVE_NOW
 from ..data_order import BUILD_LOADERS, Loaded, check_data_order, first_world_size
 from ..end_of_data import watch_end_of_data
@@ -53,6 +54,7 @@ from ..settings import (
     is_enabled,
     peer_wait,
     script_settings,
+    set_options,
     warn_once,
 )
 from ..skips import skip_steps
@@ -148,6 +150,14 @@ def _warn_of_overruled_variables(config: Config, round: Round) -> None:
             warn_once(round, text)
 
 
+def _finalize(finalize_config: Callable[[Any], None], config: Any, round: Round) -> None:
+    """Bridge refuses the job's `most_recent_k` beside the script's `save_retain_interval`, but perdure applies both."""
+    with Patches() as patches:
+        if round.settings.most_recent_k is not None and not has_foreign_manager(config.checkpoint):
+            set_options(patches, config.checkpoint, most_recent_k=-1)
+        finalize_config(config)
+
+
 def _run_resiliently(
     finalize_config: Callable[[Any], None], original: Callable[..., None], *args: Any, **kwargs: Any
 ) -> None:
@@ -224,7 +234,7 @@ def _run_resiliently(
                 )
             AfterStep(_module("train"), bridge, progress, checkpoints).connect(patches)
             log_features(blocks, round, checkpoints)
-            finalize_config(config)
+            _finalize(finalize_config, config, round)
             warm_up_stages(patches, round, latest, callbacks)
             own = BoundArguments(call.signature, given.copy())
             own.arguments.update(state=latest, callback_manager=callbacks)

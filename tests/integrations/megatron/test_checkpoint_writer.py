@@ -180,6 +180,15 @@ def test_an_uncovered_configuration_is_left_to_bridge_with_one_line(pretrain, tm
 
 
 @release
+@pytest.mark.parametrize("writer", [BRIDGES, {}], ids=["Bridge's", "perdure's"])
+def test_the_jobs_most_recent_k_spares_the_scripts_milestones(pretrain, tmp_path, writer):
+    checkpoint = writer | {"save_retain_interval": 8, "most_recent_k": -1}
+    settings = {"save": tmp_path / "home/checkpoints", "most_recent_k": 3}
+    job = run(pretrain, options(checkpoint=checkpoint, train={"train_iters": 24}), nproc=1, **settings)
+    assert steps(job) == [8, 16, 20, 24]
+
+
+@release
 def test_save_retain_interval_has_megatrons_meaning_with_perdures_writer(pretrain, tmp_path):
     checkpoint = {"save_retain_interval": 12, "most_recent_k": -1}
     job = run(pretrain, options(checkpoint=checkpoint), nproc=1, **calls(tmp_path))
