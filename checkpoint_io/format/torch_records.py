@@ -19,6 +19,8 @@ from enum import Enum, auto
 from pathlib import PurePath
 from typing import Any, BinaryIO, NamedTuple, cast
 
+import xxhash
+
 from ..storage.location import Location, storage
 from .names import DCP_METADATA
 from .sidecar import BadFormat
@@ -28,6 +30,8 @@ IN_MEMORY = 4 * BLOCK
 """A record of up to this many bytes is read at once. For a larger one, new memory costs more than a second read."""
 _PLAIN_PICKLE = re.compile(rb"\x80[\x02-\x05]")
 """How a record in torch's format before version 1.6 begins."""
+_SAVE_ID = re.compile(rb"save_id.{1,20}?([0-9a-f-]{36})", re.DOTALL)
+"""The random ID that DCP gives each save, as it is pickled in `DCP_METADATA`."""
 
 ReadAt = Callable[[int, int], bytes]
 """Reads a number of bytes from an offset of a file."""
@@ -136,6 +140,26 @@ class _LargeRecord:
 
 
 # ---- the list of the records ------------------------------------------------------------------------------------
+
+
+class MetadataDigest(NamedTuple):
+    """The hash of a `DCP_METADATA`, and the ID of the save that has written it."""
+
+    save_id: str
+    digest: str
+
+
+def metadata_digest(checkpoint: Location) -> MetadataDigest | None:
+    """Return None if the file is missing or has no ID. Raises OSError."""
+    file = storage(checkpoint / DCP_METADATA)
+    try:
+        content = file.read_limited(file.stat().size)
+    except FileNotFoundError:
+        return None
+    match = _SAVE_ID.search(content)
+    if match is None:
+        return None
+    return MetadataDigest(match[1].decode(), xxhash.xxh3_64_hexdigest(content))
 
 
 def records_by_file(checkpoint: Location) -> dict[str, list[Record]]:

@@ -32,7 +32,14 @@ from ....checkpoint_io.format.names import (
 from ....checkpoint_io.format.overwritten import is_overwritten
 from ....checkpoint_io.format.pieces import COMMON, COMMON_ENTRY
 from ....checkpoint_io.format.shards import read_manifest, sidecar_ranks
-from ....checkpoint_io.format.torch_records import Crcs, compare_crcs, compare_file, records_by_file, whole_file
+from ....checkpoint_io.format.torch_records import (
+    Crcs,
+    compare_crcs,
+    compare_file,
+    metadata_digest,
+    records_by_file,
+    whole_file,
+)
 from ....checkpoint_io.storage.commits.tracker import copy_train_state, read_tracker
 from ....protocol.checkpoints import is_milestone
 from ....protocol.host.files import sync_directory, write_atomic
@@ -216,12 +223,23 @@ def size_of(checkpoint: Path) -> int:
 def visible_damage(checkpoint: Path) -> str | None:
     """Describe a file of a checkpoint that is missing or truncated, or return None. Reads no shard."""
     try:
-        read_origin(checkpoint)
-        return _damaged_small_file(checkpoint) or _damaged_shard(checkpoint)
+        return _changed_metadata(checkpoint) or _damaged_small_file(checkpoint) or _damaged_shard(checkpoint)
     except FileNotFoundError as error:
         return f"{Path(error.filename).name} is missing"
     except ValueError as error:
         return f"its metadata is corrupt: {error}"
+
+
+def _changed_metadata(checkpoint: Path) -> str | None:
+    """With a wrong position or size of a chunk in that file, DCP silently leaves a part of a tensor as it was."""
+    origin = read_origin(checkpoint)
+    if origin is None or origin.metadata is None:
+        return None
+    found = metadata_digest(checkpoint)
+    # Another ID means that Megatron alone has saved over the checkpoint, and has left the origin there.
+    if found is None or found.save_id != origin.metadata.save_id or found == origin.metadata:
+        return None
+    return f"{DCP_METADATA} has changed since its commit"
 
 
 def _damaged_small_file(checkpoint: Path) -> str | None:

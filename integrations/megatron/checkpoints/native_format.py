@@ -11,8 +11,11 @@ from itertools import groupby
 from pathlib import Path
 from typing import Any
 
+from msgspec.structs import replace
+
 from ....checkpoint_io.format.extra_files import TRAIN_STATE_TRACKER
 from ....checkpoint_io.format.names import DCP_METADATA, TRACKER, committed_name
+from ....checkpoint_io.format.torch_records import metadata_digest
 from ....protocol.host.files import sync_directory
 from ....protocol.host.paths import is_same_directory
 from ....worker_runtime import Round
@@ -173,7 +176,8 @@ class MegatronFormat(NativeCheckpointFormat[ResumeCandidate]):
 def store_origin(checkpoint: ResumeCandidate) -> None:
     """Add the origin to a checkpoint that Megatron has finished, and make its files durable."""
     assert checkpoint.origin is not None
-    (checkpoint.path / ORIGIN_FILE).write_text(checkpoint.origin.to_json())
+    origin = replace(checkpoint.origin, metadata=metadata_digest(checkpoint.path))
+    (checkpoint.path / ORIGIN_FILE).write_text(origin.to_json())
     for path in checkpoint.path.iterdir():
         if path.suffix != ".distcp":  # the shards were synced by their writers
             sync(path)  # and its directory

@@ -15,6 +15,7 @@ from msgspec.structs import replace
 
 from ....checkpoint_io.format.names import ORIGIN_FILE as ORIGIN_FILE
 from ....checkpoint_io.format.names import committed_name
+from ....checkpoint_io.format.torch_records import MetadataDigest
 from ....checkpoint_io.random_state import launched_world_size
 from ....protocol.host.paths import absolute_path, is_same_directory
 from ....worker_runtime import Round
@@ -100,6 +101,7 @@ class Origin(msgspec.Struct):
     has_router_buffers: adapters were saved with all of the routers' buffers. False before release 0.11.
     has_fp8_scales: the same for the state of FP8's delayed scaling.
     first_evaluation: None without an external validation loader, and before release 0.11. Only rank 0 knows it.
+    metadata: that of a checkpoint of Megatron's writer, as of its commit. None before release 0.11.
     """
 
     options: dict[str, Any] = {}
@@ -124,6 +126,7 @@ class Origin(msgspec.Struct):
     has_router_buffers: bool = False
     has_fp8_scales: bool = False
     first_evaluation: FirstEvaluation | None = None
+    metadata: MetadataDigest | None = None
 
     @property
     def is_packed(self) -> bool:

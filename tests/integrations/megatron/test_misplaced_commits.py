@@ -3,9 +3,11 @@
 import pytest
 import torch
 import torch.distributed.checkpoint as dcp
+from msgspec.structs import replace
 
 from perdure.checkpoint_io.format.extra_files import TRAIN_STATE, TRAIN_STATE_TRACKER
 from perdure.checkpoint_io.format.names import TRACKER, committed_name
+from perdure.checkpoint_io.format.torch_records import metadata_digest
 from perdure.integrations.megatron.checkpoints.directory import read_origin, tracked_step
 from perdure.integrations.megatron.checkpoints.native_format import UNCOMMITTED
 from perdure.integrations.megatron.checkpoints.origin import ORIGIN_FILE, Origin
@@ -34,7 +36,8 @@ def save(tmp_path):
 
 def test_its_checkpoint_is_committed_once(save):
     assert complete_misplaced_commit(str(save)) == 8
-    assert (tracked_step(save), read_origin(save / committed_name(8))) == (8, ORIGIN)
+    expected = replace(ORIGIN, metadata=metadata_digest(save / committed_name(8)))
+    assert (tracked_step(save), read_origin(save / committed_name(8))) == (8, expected)
     (save / TRAIN_STATE_TRACKER).unlink()
     (save / TRACKER).write_text("4")  # a rollback
     assert complete_misplaced_commit(str(save)) is None

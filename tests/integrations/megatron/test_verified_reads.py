@@ -1,6 +1,7 @@
 """No damaged record of a checkpoint reaches a training, whichever load reads it."""
 
 import contextlib
+import pickle
 import tarfile
 import zipfile
 from types import SimpleNamespace
@@ -11,8 +12,9 @@ import torch.distributed.checkpoint as dcp
 
 from perdure.checkpoint_io.format import torch_records
 from perdure.checkpoint_io.format.torch_records import records_by_file
-from perdure.integrations.megatron.checkpoints.directory import content_damage
-from perdure.integrations.megatron.checkpoints.origin import ResumeCandidate
+from perdure.integrations.megatron.checkpoints.directory import content_damage, visible_damage
+from perdure.integrations.megatron.checkpoints.native_format import store_origin
+from perdure.integrations.megatron.checkpoints.origin import Origin, ResumeCandidate
 from perdure.integrations.megatron.checkpoints.resume import verified_reads
 from perdure.integrations.megatron.checkpoints.resume.loading import DamagedCheckpoint
 from perdure.protocol.patching.patches import Patches
@@ -41,6 +43,15 @@ def flip_in_last_layer(checkpoint):
     indices = [index for index in places if index.fqn == "decoder.layers.mlp.linear_fc1.weight"]
     place = places[max(indices, key=lambda index: index.offset)]
     flip_bit(checkpoint / place.relative_path, 8 * (place.offset + place.length // 2))
+
+
+def shrink_chunk(checkpoint, name):
+    """Flip the lowest set bit of a chunk's size in the metadata."""
+    metadata = pickle.loads((checkpoint / ".metadata").read_bytes())
+    chunk = metadata.state_dict_metadata[name].chunks[0]
+    *others, last = chunk.sizes
+    chunk.sizes = torch.Size([*others, last & (last - 1)])
+    (checkpoint / ".metadata").write_bytes(pickle.dumps(metadata))
 
 
 @pytest.fixture
@@ -77,6 +88,18 @@ def test_only_damage_in_the_resumed_checkpoint_allows_a_restart(tmp_path, monkey
             with pytest.raises(dcp.CheckpointException, match="is damaged"):
                 loaded(checkpoint, weight=torch.empty(4096))
             assert refusals == expected
+
+
+@pytest.mark.filterwarnings("ignore::UserWarning")
+def test_changed_metadata_is_damage_unless_another_save_has_written_it(tmp_path):
+    chosen = ResumeCandidate(4, Origin(), str(tmp_path))
+    dcp.save({"weight": WEIGHT[:3072]}, checkpoint_id=chosen.path, no_dist=True)
+    store_origin(chosen)
+    assert visible_damage(chosen.path) is None
+    shrink_chunk(chosen.path, "weight")
+    assert visible_damage(chosen.path) == Mentions(".metadata has changed")
+    dcp.save({"weight": WEIGHT}, checkpoint_id=chosen.path, no_dist=True)
+    assert visible_damage(chosen.path) is None
 
 
 @pytest.mark.filterwarnings("ignore::UserWarning")
@@ -147,6 +170,19 @@ def test_bridge_falls_back_from_its_own_checkpoints_but_not_from_a_base_model(pr
     assert lines(job, "is damaged, and is not used") == [Mentions("iter_0000006"), Mentions("iter_0000004")]
     assert resumed_from(job) == [0, 2]
     assert (len(reports(job, "end")), weights(job)) == (4, expected)
+
+
+@pytest.mark.fault
+@pytest.mark.release
+@pytest.mark.xdist_group("bridge")
+def test_bridge_falls_back_from_a_checkpoint_with_changed_metadata(pretrain):
+    given = options(train={"train_iters": 4}, checkpoint=BRIDGES | {"save_interval": 2, "async_save": True})
+    first = run(pretrain, given, nproc=1)
+    expected = weights(first)
+    shrink_chunk(first.home / "checkpoints/iter_0000004", "decoder.layers.mlp.linear_fc1.weight")
+    job = run(pretrain, given, nproc=1)
+    assert weights(job) == expected
+    assert lines(job, "is damaged, and is not used") == [Mentions("iter_0000004", ".metadata")]
 
 
 @pytest.mark.fault
