@@ -13,6 +13,7 @@ them, the record of committed checkpoints still keeps perdure from choosing an u
 
 import json
 import os
+import shutil
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
@@ -311,10 +312,16 @@ class TrainerCheckpoints:
                 for owner, name in ((_utilities, "sort_checkpoints"), (self._trainer, "_sorted_checkpoints")):
                     if hasattr(owner, name):
                         patches.wrap(owner, name, self._list_deletable)
+                patches.wrap(shutil, "rmtree", self._remove)
                 original(*args, **kwargs)
 
         if not self._training.native.is_requested:
             self._deletions[:] = [delete]
+
+    def _remove(self, original: Any, path: Any, *args: Any, **kwargs: Any) -> None:
+        """Let the previous checkpoint wait for the next loss. Hiding it would make the limit keep an older one."""
+        if not self._training.native.spares(path):
+            original(path, *args, **kwargs)
 
     def _list_deletable(self, original: Any, *args: Any, **kwargs: Any) -> list[str]:
         """Hide the extra checkpoints, the last good one, and the one for a restart if the latest lacks some state."""

@@ -150,8 +150,9 @@ class LightningSaves:
         return getattr(trainer.lightning_module.__class__, hook) is not getattr(self._package.LightningModule, hook)
 
     def _remove(self, original: Any, filepath: Any) -> None:
-        """Put off the removal of the last good checkpoint, after an inexact resume or while the loss is not finite."""
-        if not self._training.native.spares(filepath):
+        """Put off the removal of a checkpoint that is the last good one, or may turn out to be."""
+        delete = partial(self._trainer.strategy.checkpoint_io.remove_checkpoint, filepath)
+        if not self._training.native.spares(filepath, delete):
             original(filepath)
 
     def _is_resumable(self, filepath: Any) -> bool:

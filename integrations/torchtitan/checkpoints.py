@@ -39,6 +39,7 @@ class TitanCheckpoints:
         self.can_save = self.is_enabled and not getattr(manager, "load_only", False)
         self.directory: str | None = self._manager.folder if self.is_enabled else None
         self._is_local = self.directory is not None and not is_url(self.directory)
+        self._purges = self._is_local and getattr(manager, "purge_queue", None) is not None
 
     def load(self, original: Callable[..., bool], step: int) -> bool:
         """Load the same checkpoint on all ranks. `step` is the configuration's `load_step`."""
@@ -86,6 +87,8 @@ class TitanCheckpoints:
             self._mark_unfinished(curr_step)
             if self._is_local:
                 training.native.begin_uncommitted(str(self._path(curr_step)), curr_step)
+            if self._purges and not training.saves:
+                training.native.update_spared(curr_step)
             training.framework_saved = True
             result = original(curr_step, last_step=last_step)
             is_complete = is_awaited or last_step or self._future() is None
@@ -96,14 +99,19 @@ class TitanCheckpoints:
 
     def guard_purges(self, patches: Patches) -> None:
         """Let `keep_latest_k` spare the milestones and the last good checkpoint."""
-        queue = getattr(self._manager, "purge_queue", None)
-        if queue is not None and self._is_local:
-            patches.wrap(queue, "put", self._purge)
+        if self._purges:
+            patches.wrap(self._manager.purge_queue, "put", self._purge)
 
     def _purge(self, original: Callable[..., None], item: object, *args: Any, **kwargs: Any) -> None:
         """item: a checkpoint's path, or the object that ends the thread."""
-        if not isinstance(item, str) or not self._training.native.spares(item):
+        if not isinstance(item, str) or not self._is_spared(item):
             original(item, *args, **kwargs)
+
+    def _is_spared(self, path: str) -> bool:
+        """An asynchronous save gets no commit, so the record may lack the last good checkpoint."""
+        native = self._training.native
+        last_good = native.spared.among(self._finished_steps())
+        return native.spares(path) or any(Path(path) == self._path(step) for step in last_good)
 
     def _mark_unfinished(self, step: int) -> None:
         """After a restart, torchtitan may overwrite a checkpoint, which must not look complete meanwhile."""

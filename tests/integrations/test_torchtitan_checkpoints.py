@@ -3,6 +3,7 @@
 import os
 import shutil
 from contextlib import nullcontext
+from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 from unittest.mock import MagicMock
@@ -55,6 +56,7 @@ class Manager:
 
     def save(self, step, last_step):
         Path(self.folder, f"step-{step}").mkdir(parents=True)
+        Path(self.folder, f"step-{step}", ".metadata").touch()
         for old in self.steps()[:-2]:
             self.purge_queue.put(f"{self.folder}/step-{old}")
 
@@ -89,12 +91,20 @@ def kept_after(tmp_path, monkeypatch):
     return run
 
 
-def test_keep_latest_k_spares_the_last_good_checkpoint_until_the_loss_is_finite(kept_after):
+@pytest.mark.parametrize("is_async", [False, True])
+def test_keep_latest_k_spares_the_last_good_checkpoint_until_the_loss_is_finite(kept_after, is_async):
+    kept_after = partial(kept_after, is_async=is_async)
     diverged = LossReport(0, 0, LossState.APPLIED, 6)
     assert kept_after([2, 4]) == [2, 4]
     assert kept_after([6, 8, 10], loss=diverged) == [4, 8, 10]
     assert kept_after([12], loss=diverged) == [4, 10, 12]
     assert kept_after([14], loss=LossReport(0, 0, LossState.FINITE, 13)) == [12, 14]
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+def test_a_save_deletes_only_with_the_present_loss_in_mind(kept_after, is_async):
+    kept_after([2, 4], is_async=is_async)
+    assert kept_after([6], loss=LossReport(0, 0, LossState.APPLIED, 5), is_async=is_async) == [2, 4, 6]
 
 
 @pytest.mark.parametrize("is_async", [False, True])

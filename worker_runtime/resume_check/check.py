@@ -174,7 +174,7 @@ class RoundCheck:
 
     @RESUME_CHECK.tolerant()
     def finish_deletions(self, pause: Callable[..., AbstractContextManager[object]], timeout_s: float) -> None:
-        """Complete the postponed deletions, because the training function has returned. pause: `Round.pause`."""
+        """Complete the postponed deletions, because the training has ended. pause: `Round.pause`."""
         if not self.is_open:
             return
         self._losses.end_training()

@@ -78,3 +78,17 @@ def test_the_last_good_checkpoint_stays(launch, tmp_path, name):
     assert sorted(kept) == [2, 8, 10]
     assert [line["step"] for line in job.log("diverged")] == [4]
     assert job.log("ended")[-1]["text"] == Mentions("finite", "step 4")
+
+
+@pytest.mark.parametrize(("bad_step", "left"), [(5, [2, 10]), (6, [4, 10]), (100, [10])])
+@pytest.mark.parametrize("name", ["fallback", in_release("lightning-fallback")])
+def test_a_limit_of_one_awaits_the_loss_after_a_checkpoint(launch, tmp_path, name, bad_step, left):
+    """The script lists the checkpoints itself, because no deletion may be left when the training returns."""
+    framework, source, prefix = SCRIPTS[name]
+    source = source.replace("global_step == 3", f"global_step == {bad_step - 1}")
+    source = source.replace("save_total_limit=2", "save_total_limit=1").replace("save_top_k=2", "save_top_k=1")
+    source += f"import glob; open('left', 'w').write(' '.join(glob.glob('{prefix}*')))"
+    command = (sys.executable, "-m", "perdure.integrations.attach", framework, "train.py")
+    job = launch(f"os.chdir({str(tmp_path)!r}){source}", nproc=1, command=command, env=OFFLINE, save=tmp_path / "save")
+    assert job.wait_end(DEADLINE_S) == 0
+    assert sorted(map(int, (tmp_path / "left").read_text().replace(prefix, "").split())) == left

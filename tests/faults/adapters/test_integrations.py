@@ -89,7 +89,8 @@ def test_an_edited_file_costs_none_of_the_trainers_own_checkpoints(script, setti
     code = job.wait_end(DEADLINE_S)
     saved = sorted(path.name for path in run.work.glob("out/checkpoint-*"))
     if setting == "auto":
-        assert (code, saved) == (ExitCode.STATE_MISMATCH, ["checkpoint-6"]), job.output()
+        # Step 5 stays too, because no step has ended after the checkpoint of step 6.
+        assert (code, saved) == (ExitCode.STATE_MISMATCH, ["checkpoint-5", "checkpoint-6"]), job.output()
         assert "scale.txt" in job.reason()
     else:
         assert (code, saved) == (0, ["checkpoint-6", "checkpoint-9"]), job.output()

@@ -55,3 +55,28 @@ def test_a_stop_skips_the_code_after_main(launch, tmp_path, gpus, is_decorated):
     run.run_job({}, **settings)
     assert (run.work / "exported").exists()
     assert run.digests() == run.run_alone()
+
+
+def saved_steps(run):
+    return sorted(int(path.name.removeprefix("step-")) for path in run.work.glob("**/step-*"))
+
+
+@pytest.mark.release
+@pytest.mark.parametrize("async_mode", ["disabled", "async"])
+def test_keep_latest_k_spares_the_milestones(launch, tmp_path, gpus, async_mode):
+    options = {"version": "0.9.0", "checkpointer": {"interval": 1, "keep_latest_k": 2, "async_mode": async_mode}}
+    run = GpuScript(launch, tmp_path, gpus, RECIPE, popen=RecipePopen, **options)
+    run.command = [RecipePopen.python, "-m", "torchtitan.train", f"--module={RECIPE}", "--config=tiny"]
+    run.run_job({}, framework="torchtitan", save_retain_interval=3)
+    assert saved_steps(run) == [3, 6, 9, 10]
+
+
+@pytest.mark.release
+@pytest.mark.parametrize("async_mode", ["disabled", "async"])
+def test_keep_latest_k_spares_the_last_good_checkpoint(launch, tmp_path, gpus, async_mode):
+    """The save of step 4 would delete step 2. This needs version 0.2, because later ones fail at the first NaN."""
+    args = ["--checkpoint.interval=1", "--checkpoint.keep_latest_k=2", f"--checkpoint.async_mode={async_mode}"]
+    args.append("--training.steps=8")
+    run = GpuScript(launch, tmp_path, gpus, "with_torchtitan", popen=TorchtitanPopen, bad_step=4, args=args)
+    run.run_job({"step 6": "raise 0"}, save=False)
+    assert [step for step in saved_steps(run) if step < 5] == [2]  # which later ones stay depends on the save's thread

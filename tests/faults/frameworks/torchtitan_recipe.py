@@ -139,5 +139,5 @@ def tiny():
     config.optim.ema = EMA.Config(decays=[0.9])
     if kit.OPTIONS.get("version"):
         config.training.num_tokens_per_train_step = 32  # one microbatch, which halves the time
-        config.checkpointer = CheckpointManager.Config(interval=4)
+        config.checkpointer = CheckpointManager.Config(**kit.OPTIONS.get("checkpointer", {"interval": 4}))
     return config

@@ -25,6 +25,8 @@ class Trainer(train.Trainer):
             Trainer.current = self.step
             noise()
             reach("step", self.step)
+            if self.step == OPTIONS.get("bad_step"):
+                self.model_parts[0].tok_embeddings.weight.detach().fill_(float("nan"))
         with open(f"samples-{os.environ['RANK']}", "a") as file:
             print([self.step, 0, batch["labels"].tolist()], file=file)
         return super().forward_backward_step(**batch)

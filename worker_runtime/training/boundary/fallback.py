@@ -7,6 +7,8 @@ Rules:
 2. Rank 0 chooses for all ranks. Before the first step, the ranks verify that they have loaded that step.
 3. A checkpoint of perdure wins over the record, unless the framework has committed a later step of the same branch.
 4. A framework counts its batches per rank, so another world size is refused unless the adapter knows it to be safe.
+5. Ruined weights show only in the next step's loss. So no limit, whether perdure's or the framework's, deletes the
+   previous checkpoint before that loss is finite (`resume_check/postponed_deletions.py`).
 
 An adapter calls `choose` before the framework loads, and `begin` and `commit` around each of the framework's saves.
 Before a save that it may not commit, as at the exact level, it calls `begin_uncommitted`.
@@ -15,14 +17,16 @@ Before a save that it may not commit, as at the exact level, it calls `begin_unc
 import math
 import os
 import time
+from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 from typing import Any, TypeVar
 
 import torch.distributed as dist
 
-from ....protocol.divergence import NOTHING_SPARED
+from ....protocol.divergence import NOTHING_SPARED, Spared
 from ....protocol.frameworks import RECORD
+from ...collectives.devices import await_queued_work
 from ...rank.round import Round
 from ...resume_check.check import current_check
 from ...resume_check.divergence_file import DivergenceFile, own_findings
@@ -48,7 +52,7 @@ class NativeCheckpoints:
     Attributes:
         chosen: The committed checkpoint that this round resumes from.
         listed: The checkpoints in the stored record.
-        spared: The checkpoints that retention must keep, as of the latest commit.
+        spared: The checkpoints that retention must keep, as of the latest commit or `update_spared`.
         kept: Without `most_recent_k`, how many of the newest checkpoints are kept even if only perdure has asked for
             them. None keeps all.
         paused_in: This attempt's ID if an early end may be only a pause, as at a time limit. Later attempts continue.
@@ -80,6 +84,10 @@ class NativeCheckpoints:
         self._initial: str | None = None
         """The checkpoint that this round loads at the script's request."""
         self._save_began: float | None = None
+        self._witness: int | None = None
+        """The rank that deletes the previous checkpoint after the next loss. None if no deletion waits for a loss."""
+        self._postponed: dict[str, Callable[[], object]] = {}
+        """The witness's deletions, by path. They wait for the loss that follows `_saved_step`."""
 
     # ---- resuming ---------------------------------------------------------------------------------------------
 
@@ -253,6 +261,7 @@ class NativeCheckpoints:
     def begin(self, path: str) -> None:
         """Note that the framework begins to write `path`, which must not be loaded unless it is committed."""
         self._save_began = time.monotonic()
+        self._postponed.pop(os.path.abspath(path), None)
         if record := self._own_record:
             record.begin(os.path.abspath(path))
             self._write(record)
@@ -272,9 +281,9 @@ class NativeCheckpoints:
         current_check().before_save()  # the step of an optimizer that is not torch's has only been compared now
         nbytes = self._sync_on_all_nodes(Path(path))
         findings = self._of_all_ranks(own_findings())
-        witness = None
-        if round.settings.newest_kept == 1 and not has_ended:
-            witness = choose_witness([each.latest_loss for each in findings])
+        self._witness = None
+        if not has_ended:
+            self._witness = choose_witness([each.latest_loss for each in findings])
         if round.rank == 0 and not os.path.exists(path):
             round.log(f"the framework has not written {path}, so no restart can resume from step {step}", "warning")
         elif record := self._own_record:
@@ -290,18 +299,18 @@ class NativeCheckpoints:
                 data_layout=self.data_layout,
             )
             self.spared = DivergenceFile(record.path.parent, self._call).update(findings)
-            self._commit_to(record, checkpoint, began, nbytes, awaits_loss=witness is not None)
+            self._commit_to(record, checkpoint, began, nbytes)
         ended = time.monotonic()
         step_s = max(began - self._continued_at, 1e-6) / max(step - self._saved_step, 1)
         interval = math.ceil((ended - began) / SAVING_SHARE / step_s)
         # The broadcast also keeps the other ranks from deleting older checkpoints before the record is written.
         self._automatic_steps, self.listed, self.spared = self._of_first_rank((interval, self.listed, self.spared))
-        if round.rank == witness:
-            kept = last_good_paths(self.listed, self.spared)
-            surplus = surplus_of(self.listed, round.settings.most_recent_k, round.settings.save_retain_interval)
-            for previous in set(surplus[-1:]) - kept:
-                current_check().delete_after_next_loss(step, partial(files.discard, Path(previous)))
+        if step != self._saved_step:
+            self._postponed = {}
         self.note_saved(step)
+        surplus = surplus_of(self.listed, self._extras_kept, round.settings.save_retain_interval)
+        for previous in set(surplus[-1:]) - last_good_paths(self.listed, self.spared):
+            self._postpone(previous)
         self._continued_at = ended
         self._is_owed = not is_whole
 
@@ -314,15 +323,10 @@ class NativeCheckpoints:
         self._barrier()
         return nbytes
 
-    def _commit_to(
-        self, record: Record, checkpoint: Committed, began: float, nbytes: int, *, awaits_loss: bool
-    ) -> None:
-        """awaits_loss: keep the checkpoint that is the last good one if the next loss is not finite."""
-        kept = self._round.settings.most_recent_k or self.kept
+    def _commit_to(self, record: Record, checkpoint: Committed, began: float, nbytes: int) -> None:
+        kept = self._extras_kept
         retain_interval = self._round.settings.save_retain_interval
-        spared = self.spared
-        if awaits_loss:
-            spared = spared._replace(bad_step=checkpoint.step + 1)
+        spared = self._spared_after(checkpoint.step)
         try:
             record.commit(checkpoint, kept=kept, retain_interval=retain_interval, spared=spared)
         except OSError as error:
@@ -337,25 +341,61 @@ class NativeCheckpoints:
                 report_checkpoint(checkpoint.step, seconds=seconds, nbytes=nbytes, path=checkpoint.path)
         record.delete_replaced(checkpoint)
 
+    # ---- deleting ---------------------------------------------------------------------------------------------
+
+    @property
+    def _extras_kept(self) -> int | None:
+        return self._round.settings.most_recent_k or self.kept
+
+    def _spared_after(self, step: int) -> Spared:
+        """Return `spared` for the case that the loss after the checkpoint of `step` will not be finite."""
+        if self._witness is None:
+            return self.spared
+        return self.spared._replace(bad_step=step + 1)
+
+    def _postpone(self, path: str, delete: Callable[[], object] | None = None) -> None:
+        if self._round.rank == self._witness:
+            self._postponed[path] = delete or partial(files.discard, Path(path))
+            current_check().delete_after_next_loss(self._saved_step, partial(_delete_all, self._postponed))
+
+    def update_spared(self, step: int) -> None:
+        """Update `spared` on rank 0 with the losses up to `step`, for a framework that deletes before its commit."""
+        self._witness = None
+        if not current_check().has_ended(step):
+            current_check().finish_record(step)
+        await_queued_work()
+        findings = self._of_all_ranks(own_findings())
+        if record := self._own_record:
+            self.spared = DivergenceFile(record.path.parent, self._call).update(findings)
+
     @property
     def milestones(self) -> set[str]:
         """The paths that `save_retain_interval` keeps, also against the framework's own limit."""
         return milestone_paths(self.listed, self._round.settings.save_retain_interval)
 
-    def spares(self, path: str) -> bool:
-        """Return whether a checkpoint that the framework would delete must stay. A later commit then deletes it."""
+    def spares(self, path: str, delete: Callable[[], object] | None = None) -> bool:
+        """Return whether a checkpoint that the framework would delete must stay. It is then deleted once it may be.
+
+        delete: the framework's own way to delete it. The witness may call this in another thread.
+        """
         path = os.path.abspath(path)
         if path in self.milestones:
             return True
-        if path not in last_good_paths(self.listed, self.spared):
+        if path not in last_good_paths(self.listed, self._spared_after(self._saved_step)):
             return False
-        if record := self._own_record:
+        record = self._own_record
+        if record is not None and path not in record.outdated:
             record.outdated.append(path)
             self._write(record)
+        if path not in last_good_paths(self.listed, self.spared):
+            self._postpone(path, delete)
         return True
 
     def note_ended(self, step: int) -> None:
         """Record that the training has ended at `step`, which may have been decided after its checkpoint."""
+        self._witness = None
+        if self._postponed:  # the rest of the script may list the checkpoints
+            current_check().finish_deletions(self._round.pause, self._round.settings.save_timeout)
         record = self._own_record
         if record is not None and record.mark_ended(step, self.paused_in):
             self._write(record)
@@ -391,3 +431,8 @@ class NativeCheckpoints:
             values *= self._round.world_size
             vars(dist)["all_gather_object"](values, value)
         return values
+
+
+def _delete_all(deletions: dict[str, Callable[[], object]]) -> None:
+    for delete in list(deletions.values()):
+        delete()

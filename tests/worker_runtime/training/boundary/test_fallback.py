@@ -270,6 +270,37 @@ def test_most_recent_k_keeps_the_last_good_checkpoint_of_a_diverged_training(mon
     assert opened().choose(None) == os.path.abspath("out/8")
 
 
+@pytest.fixture
+def postponed(monkeypatch):
+    """Let the loss be finite, and return the deletions that wait for the next one, by the step of their checkpoint."""
+    deletions = {}
+    monkeypatch.setattr(fallback.current_check(), "latest_loss", lambda: LossReport(0, 0, LossState.FINITE, 1))
+    monkeypatch.setattr(fallback.current_check(), "delete_after_next_loss", deletions.__setitem__)
+    return deletions
+
+
+def test_the_limit_on_extra_checkpoints_that_an_adapter_sets_awaits_the_next_loss(postponed):
+    native = opened()
+    native.kept = 1
+    for step in (2, 4):
+        save(native, step, is_requested=True)
+    assert sorted(os.listdir("out")) == ["2", "4"]
+    postponed[4]()
+    assert os.listdir("out") == ["4"]
+
+
+@pytest.mark.parametrize(("is_written_again", "left"), [(False, ["4"]), (True, ["2", "4"])])
+def test_the_frameworks_deletion_of_the_previous_checkpoint_awaits_the_next_loss(postponed, is_written_again, left):
+    native = opened()
+    for step in (2, 4):
+        save(native, step)
+    assert native.spares("out/2")
+    if is_written_again:
+        native.begin("out/2")
+    postponed[4]()
+    assert sorted(os.listdir("out")) == left
+
+
 def test_a_record_that_cannot_be_written_commits_and_deletes_nothing(monkeypatch):
     native = opened(most_recent_k=1)
     save(native, 1, is_requested=True)
