@@ -19,7 +19,7 @@ NOT_OF_FRAMEWORKS = {
     *("_run_module_as_main", "_SHUTTING_DOWN", "_signal", "_Unpickler", "_wait_for_tstate_lock", "_RELOADING"),
     # perdure's own, where another file defines them or none does.
     *("_leave_page", "_perdure_assignment", "_PERDURE_REHEARSAL", "_PERDURE_SELFTEST", "_wait_until_served"),
-    *("_PERDURE_ARRAY_THROTTLE", "_perdure_startup", "_worker_copy"),
+    *("_PERDURE_ARRAY_THROTTLE", "_PERDURE_SLURM_SOURCES", "_perdure_startup", "_worker_copy"),
 }
 SUFFIX_METHODS = ("endswith", "removesuffix")
 
