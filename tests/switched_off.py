@@ -31,7 +31,7 @@ def logged_in(folder, event):
     return [line.decode() for line in lines if re.search(rb'"event": ?"%s"' % event.encode(), line)]
 
 
-def _raise_instead(part, where, error):
+def _raise_instead(part, where, error, **_):
     raise error
 
 

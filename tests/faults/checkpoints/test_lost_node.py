@@ -29,10 +29,10 @@ def train_step(model, optimizer, step):
 def train(round):
     dist.init_process_group("gloo")
     model, optimizer = build()
-    trained = []
-    for step, _ in perdure.steps(STEPS, model=model, optimizer=optimizer):
+    loop = perdure.steps(STEPS, model=model, optimizer=optimizer)
+    resumed = loop.step
+    for step, _ in loop:
         train_step(model, optimizer, step)
-        trained.append(step)
         if round.index == round.rank == 0:
             time.sleep(0.4)
             with open("steps", "a") as file:
@@ -42,7 +42,7 @@ def train(round):
         train_step(reference, optimizer, step)
     pairs = zip(model.parameters(), reference.parameters())
     is_exact = all(torch.equal(one.to_local(), other.to_local()) for one, other in pairs)
-    emit("finished", round, resumed=trained[0] - 1, is_exact=is_exact)
+    emit("finished", round, resumed=resumed, is_exact=is_exact)
 
 train()
 """

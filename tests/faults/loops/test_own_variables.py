@@ -140,6 +140,47 @@ def test_an_epoch_loop_in_a_function_continues_within_and_between_its_epochs(lau
     script.assert_struck(faults)
 
 
+HISTORIES = """
+    dist.init_process_group("gloo")
+    model = nn.parallel.DistributedDataParallel(nn.Linear(3, 3))
+    optimizer = torch.optim.SGD(model.parameters(), 0.1)
+    val_losses, history, tensors, many = [], {"val": []}, [], []
+    for step, _ in perdure.steps(12, model=model, optimizer=optimizer):  # was: for step in range(1, 13):
+        fault("step", step)
+        optimizer.zero_grad()
+        loss = model(DATA + RANK).square().mean()
+        loss.backward()
+        optimizer.step()
+        tensors += [loss.detach() + number for number in range(9)]
+        val_losses.append(abs(step - 3.25))
+        if RANK == 0:
+            history["val"].append({"step": step, "loss": loss.item()})
+            if val_losses[-1] <= min(val_losses):
+                torch.save(model.module.state_dict(), "best.pt")
+        if step == 8:
+            many += [number / 7 for number in range(1_000_000)]
+        fault("updated", step)
+        if min(val_losses[-8:]) > min(val_losses):
+            break
+    dist.barrier()
+    model.module.load_state_dict(torch.load("best.pt"))
+    report(model, val_losses, history, torch.stack(tensors).tolist(), sum(many))
+    dist.destroy_process_group()
+    """
+
+
+def test_lists_and_dicts_survive_rescues_kills_and_stops(launch, tmp_path):
+    script = Script(launch, tmp_path, HISTORIES)
+    expected = script.run_original(nproc=2)
+    faults = {"step 3": "raise", "step 7": "kill", "updated 8": "raise", "step 11": "kill"}
+    assert script.run_job(faults, nproc=2, exit_interval=9, save_interval=4, standby_interval="off") == {}
+    assert "resumes from step 2" in script.job.output()
+    assert "resumes from step 6" in script.job.output()
+    assert script.run_job(faults, nproc=2, save_interval=4) == expected
+    assert "resumes from step 10" in script.job.output()
+    script.assert_struck(faults)
+
+
 SHARDED = """
     from torch.distributed.device_mesh import init_device_mesh
     from torch.distributed.fsdp import fully_shard

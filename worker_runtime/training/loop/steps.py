@@ -365,10 +365,10 @@ class TrainingLoop:
         """Run no step after a restored `break`, unless `continue_after_break` overrules that of an earlier launch."""
         if self._progress.was_left and self._continues_after_break and is_later_job():
             self._progress.was_left = False
-            if self._state.own is not None and (labels := self._state.own.numbers.changed_labels()):
+            if self._state.own is not None and (labels := self._state.own.counter_labels):
                 self._warn(
                     f"restore: {named(labels)}: continues from the job that has left the loop, and may end this one at "
-                    "once. Keep a counter that applies to one job in a dict, and do not pass that"
+                    "once. To start over, reset it at the top of the loop's body, in this job's first step"
                 )
         if self._progress.was_left:
             self._training.log(

@@ -22,14 +22,15 @@ from ..job_requests import report_inexact_resumes, report_warning
 from ..state.doubts import refuse_lost_change
 from ..state.variable_records import Received
 from .generators import OwnGenerators, States
+from .histories import Histories, OwnHistories
 from .holdings import PassedState, bytes_in, is_data, members_of
 from .numbers import OwnNumbers, Stored
 from .objects import Listing, Look, OwnObjects, entry_name
 from .scope import LoopScope, Path, label_of
 
 OWN = "perdure_own"
-FORMAT = 2
-"""Format 1 lacks the generators."""
+FORMAT = 3
+"""Format 2 lacks the histories, and format 1 also the generators."""
 EARLY_SURVEYS = 3
 SURVEY_EVERY = 100
 """The boundaries of a round at which `Look.SURVEY` is due."""
@@ -39,17 +40,20 @@ _FIX = "Create it before the loop"
 
 
 class _Moment(NamedTuple):
-    """The numbers and generators at one moment, and the variables that have a whole object by then."""
+    """The numbers, generators and histories at one moment, and the variables that have a whole object by then."""
 
     numbers: Stored
     objects: list[Path]
     generators: States = {}
+    histories: Histories = {}
 
 
 class _Record(NamedTuple):
     numbers: Stored
     generators: States
     listing: Listing
+    histories: Histories = {}
+    sizes: dict[Path, int] = {}
 
 
 class OwnVariables(LateState):
@@ -69,6 +73,7 @@ class OwnVariables(LateState):
         self.numbers = OwnNumbers(self._scope, values, state, changed)
         self._objects = OwnObjects(self._scope, values, state, self.numbers)
         self._generators = OwnGenerators(values, state)
+        self._histories = OwnHistories(self._scope, values, state)
         self._untouched = {path: value for path, value in values.items() if _is_inert(value) and path not in changed}
         """Most variables are options or imports. One comparison is enough for those."""
         self._boundaries = 0
@@ -87,7 +92,12 @@ class OwnVariables(LateState):
     @property
     def saved_labels(self) -> set[str]:
         paths = [*self._generators.present, *self._objects.entries]
-        return {*self.numbers.changed_labels(), *map(label_of, paths)}
+        return {*self.counter_labels, *map(label_of, paths)}
+
+    @property
+    def counter_labels(self) -> list[str]:
+        """The saved numbers and histories, by which a script may decide to leave its loop."""
+        return [*self.numbers.changed_labels(), *map(label_of, self._histories.present)]
 
     def is_saved_whole(self, value: object) -> bool:
         return self._objects.is_saved_whole(value)
@@ -102,9 +112,10 @@ class OwnVariables(LateState):
         self._look(Look.STEP)
 
     def moment(self) -> tuple[Any, ...]:
-        self.read()
+        self._look(Look.STEP, is_kept=True)
         objects = list(self._objects.listing().whole)
-        return tuple(_Moment(self.numbers.stored(is_quick=False), objects, self._generators.present))
+        numbers = self.numbers.stored(is_quick=False)
+        return tuple(_Moment(numbers, objects, self._generators.present, self._histories.present))
 
     def read_at_boundary(self) -> None:
         self._boundaries += 1
@@ -115,11 +126,12 @@ class OwnVariables(LateState):
             self._look(Look.STEP)
 
     def read_for_checkpoint(self) -> None:
-        if self._look(Look.CHECKPOINT):
+        if self._look(Look.CHECKPOINT, is_kept=True):
             self._is_ahead_of_snapshot = True
 
     @STATE_SEARCH.local(default=False)
-    def _look(self, look: Look) -> bool:
+    def _look(self, look: Look, *, is_kept: bool = False) -> bool:
+        """is_kept: the histories are for more than a snapshot."""
         values = self._scope.read()
         if not values:  # the function has returned, and has left its loop to a caller
             return False
@@ -129,12 +141,13 @@ class OwnVariables(LateState):
             del untouched[path]
         self.numbers.read(values, partial(self._is_saved_number, values))
         self._generators.read(values)
-        has_changed = self._objects.look(values, look)
+        has_missed_change = self._histories.read(values, is_thorough=is_kept)
+        has_changed = self._objects.look(values, look, self._histories.present)
         if has_changed:  # the numbers of its holder count from now on
             self.numbers.read(values, partial(self._is_saved_number, values))
         for path in self._objects.lost.keys() - self._reported:
             self._report_lost(path)
-        return has_changed
+        return has_changed or has_missed_change
 
     def _is_saved_number(self, values: Mapping[Path, Any], path: Path) -> bool:
         """The numbers of another holder may describe contents that no resume restores, as those of a buffer do."""
@@ -180,16 +193,21 @@ class OwnVariables(LateState):
     def state_dict_beside(self, saved: object, *, is_quick: bool = False) -> dict[str, Any]:
         numbers: Stored = {}
         generators: States = {}
+        histories: Histories = {}
         if not STATE_SEARCH.has_failed:  # they would be those of an earlier step
             numbers = self.numbers.stored(is_quick=is_quick)
             generators = self._generators.present
-        return {self.RECORD: (FORMAT, numbers, generators, *self._objects.listing())}
+            histories = self._histories.present
+        sizes = self._histories.unchanged_sizes()
+        return {self.RECORD: (FORMAT, numbers, generators, histories, sizes, *self._objects.listing())}
 
     def find_obstacle(self) -> str | None:
         if self._is_ahead_of_snapshot:
             return "has changed an object in a variable that only the checkpoint of this step has noticed"
         if (path := self._objects.find_missed_change()) is not None:
             return f"has changed {label_of(path)} for the first time since the last checkpoint"
+        if (path := self._histories.find_missed_change()) is not None:
+            return f"has changed an earlier item of {label_of(path)} since the last checkpoint"
         return None
 
     # ---- restoring ------------------------------------------------------------------------------------------------
@@ -221,25 +239,27 @@ class OwnVariables(LateState):
         self._refuse(listing.lost)
 
     def return_to(self, moment: tuple[Any, ...]) -> None:
-        """Return to the numbers and generators of a `moment`, and assign the restored objects that existed by then.
+        """Return to the values of a `moment`, and assign the restored objects that existed by then.
 
         An object that fails here may refer to a later one. `write` tries again.
         """
-        numbers, objects, generators = _Moment(*moment)
+        numbers, objects, generators, histories = _Moment(*moment)
         if self._saved is not None:
             listing = self._saved.listing
             built = [path for path, is_built in listing.whole.items() if is_built]
             self._objects.assign_whole(listing, [*objects, *built])
             self._generators.write(generators, is_new_rank=self._is_new_rank)
+            self._histories.write(histories, self._saved.sizes)
         self._write_numbers(numbers)
 
     def write(self) -> None:
         """Assign all that the restore has read. Raises StateMismatch."""
         if self._saved is None:
             return
-        numbers, generators, listing = self._saved
+        numbers, generators, listing, histories, sizes = self._saved
         self._saved = None
         self._refuse(self._objects.assign_whole(listing, listing.whole))
+        self._histories.write(histories, sizes)
         self._write_numbers(numbers)
         earlier_states = self._generators.write(generators, is_new_rank=self._is_new_rank)
         scope_of(self._round).enter_context(restored(earlier_states))
@@ -269,11 +289,14 @@ def _read_record() -> _Record:
     if not state:
         return _Record({}, {}, Listing([], {}, {}))
     version, numbers, *rest = state[LateState.RECORD]
-    require_format("the record of the loop's own variables", version, FORMAT, 1)
+    require_format("the record of the loop's own variables", version, FORMAT, 2, 1)
     if version == 1:
         return _Record(numbers, {}, Listing(*rest))
-    generators, *listing = rest
-    return _Record(numbers, generators, Listing(*listing))
+    if version == 2:
+        generators, *listing = rest
+        return _Record(numbers, generators, Listing(*listing))
+    generators, histories, sizes, *listing = rest
+    return _Record(numbers, generators, Listing(*listing), histories, sizes)
 
 
 def _describe_loss(path: Path, why: str) -> str:

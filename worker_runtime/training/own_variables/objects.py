@@ -32,7 +32,7 @@ from .whole_objects import Surroundings, WholeObject
 OBJECTS = "perdure_objects"
 """Begins the name of each object's entry in a state."""
 _MOST_EDITS = 4
-"""Guarded data that steps change in place more often collects values for a log, and would slow each step."""
+"""Guarded data that steps change in place more often would slow each step, and is left to `histories.py`."""
 
 
 class Look(enum.Enum):
@@ -87,7 +87,7 @@ class OwnObjects:
         self._signs: dict[Path, tuple[int, ...]] = {}
         """Of the values that were examined last, and are not saved."""
         self._guards = set[Path]()
-        """The numbers that were saved at that time."""
+        """The numbers and histories that were saved at that time."""
         self._edits = Counter[Path]()
         self.entries: dict[Path, object] = {}
         self.lost: dict[Path, str] = {}
@@ -131,11 +131,12 @@ class OwnObjects:
 
     # ---- saving ---------------------------------------------------------------------------------------------------
 
-    def look(self, values: Mapping[Path, Any], look: Look) -> bool:
-        """Update `entries`. Return whether they now hold something else."""
+    def look(self, values: Mapping[Path, Any], look: Look, histories: Collection[Path]) -> bool:
+        """Update `entries`. Return whether they now hold something else. histories: those that are saved."""
         before = dict(self.entries)
-        if self._guards != self._numbers.saved_paths:
-            self._guards = set(self._numbers.saved_paths)
+        guards = {*self._numbers.saved_paths, *histories}
+        if self._guards != guards:
+            self._guards = guards
             self._signs.clear()
         has_changed = False
         if look is Look.CHECKPOINT and (self._dormant or self.entries):
@@ -160,7 +161,9 @@ class OwnObjects:
         """Return whether training has assigned `value`, which is neither a number nor a flag, behind a saved guard."""
         if path in self._built_ids or value is None or type(value) is bool or self._numbers.is_number(value):
             return False
-        return self._scope.is_guarded_by(path, self._numbers.saved_paths) and not self._scope.is_of_one_job(path)
+        if path in self._guards and not is_a(value, dict):  # it is a history
+            return False
+        return self._scope.is_guarded_by(path, self._guards) and not self._scope.is_of_one_job(path)
 
     def _is_inside_object(self, path: Path) -> bool:
         return any(path[:end] in self.entries or path[:end] in self._dormant for end in range(1, len(path)))

@@ -24,6 +24,7 @@ from ...cpython.control_flow import ForStatement, assigned_attributes, assigned_
 from ...cpython.frames import FrameId, assign, locals_of
 from ...cpython.self_test import Feature, works
 from ...rank.failure import is_user_code
+from .history_facts import HistoryFacts, history_facts
 from .holdings import SHORT, PassedState, is_plain_object
 from .source_facts import SourceFacts, source_facts
 
@@ -63,6 +64,7 @@ class LoopScope:
         self._assigned_attributes = assigned_attributes(code)
         times, self._guards, self._caches = _facts_of(self._frame.find())
         self._of_one_job = {*times, *_set_by_signal_handlers()}
+        self._histories = _history_facts_of(self._frame.find())
         self._holders: list[Path] = []
         for depth in range(1, _DEPTH + 1):
             level = (item for item in self.read().items() if len(item[0]) == depth)
@@ -123,6 +125,24 @@ class LoopScope:
         """Return whether a variable is computed from a clock or set by a signal, which must not end the next job."""
         return _name_in_source(path) in self._of_one_job
 
+    def is_of_one_process(self, path: Path) -> bool:
+        """Return whether the source shows that a list or dict must start over; see `history_facts.py`."""
+        return _name_in_source(path) in self._histories.of_one_process or self.is_of_one_job(path)
+
+    def timed_keys(self, path: Path) -> Collection[str]:
+        return self._histories.timed_keys.get(_name_in_source(path), ())
+
+    def is_tested(self, path: Path) -> bool:
+        return _name_in_source(path) in self._histories.tested
+
+    def guarded_by(self, guard: Path, paths: Collection[Path]) -> list[Path]:
+        """Return those of `paths` whose assignment `guard` decides in the source."""
+        name = _name_in_source(guard)
+        names = {assigned for assigned, guards in self._guards.items() if name in guards}
+        if not names:
+            return []
+        return [path for path in paths if _name_in_source(path) in names]
+
     def cached_with(self, key: Path, paths: Collection[Path]) -> list[Path]:
         """Return those of `paths` that the source assigns whenever it finds that `key` is outdated."""
         names = self._caches.get(_name_in_source(key))
@@ -172,6 +192,14 @@ def _facts_of(frame: FrameType | None) -> SourceFacts:
         with SourceCache("variables", source_facts, SourceFacts) as cache:
             facts = cache.get(source_of_frame(frame), frame.f_lineno)
     return facts or SourceFacts([], {}, {})
+
+
+def _history_facts_of(frame: FrameType | None) -> HistoryFacts:
+    facts = None
+    if frame is not None:
+        with SourceCache("histories", history_facts, HistoryFacts) as cache:
+            facts = cache.get(source_of_frame(frame), frame.f_lineno)
+    return facts or HistoryFacts([], {}, [])
 
 
 def _set_by_signal_handlers() -> Iterator[str]:

@@ -18,20 +18,20 @@ from typing import NamedTuple
 _CLOCK_MODULES = frozenset({"time", "datetime", "timeit"})
 _ARITHMETIC = frozenset({"abs", "float", "int", "max", "min", "round"})
 
-_Function = ast.FunctionDef | ast.AsyncFunctionDef
-_Key = tuple[ast.AST | None, str]
+Function = ast.FunctionDef | ast.AsyncFunctionDef
+Key = tuple[ast.AST | None, str]
 """A name with the function or module that binds it. An attribute or a method has None."""
 
 
-class _Scope(NamedTuple):
+class Scope(NamedTuple):
     """A function or the module, with the names that it binds. shared: those that it declares `global`."""
 
     node: ast.AST
     names: set[str]
     shared: set[str]
-    parent: "_Scope | None"
+    parent: "Scope | None"
 
-    def key_of(self, name: str) -> _Key:
+    def key_of(self, name: str) -> Key:
         scope = self
         while scope.parent is not None and (name not in scope.names or name in self.shared):
             scope = scope.parent
@@ -48,53 +48,57 @@ class SourceFacts(NamedTuple):
 
 def source_facts(tree: ast.Module, line: int) -> SourceFacts:
     """Return the facts about the variables that the code in `line` sees, and about all attributes."""
-    scopes = list(_scopes(tree, None))
-    own = [scope for scope in scopes if _contains(scope.node, line)][-1]
+    scopes = list(scopes_of(tree, None))
+    own = scope_at(scopes, line)
     guards: dict[str, set[str]] = {}
     for scope in scopes:
         for assigned, tested in _branches(scope):
-            for name in _names_of(assigned, own):
-                guards.setdefault(name, set()).update(_names_of(tested, own))
+            for name in names_of(assigned, own):
+                guards.setdefault(name, set()).update(names_of(tested, own))
     caches: dict[str, list[str]] = {}
     for scope in scopes:
         for keys, assigned in _caches(scope):
-            for name in _names_of(keys, own):
-                caches.setdefault(name, []).extend(_names_of(assigned - keys, own))
-    times = _names_of(_times(tree, scopes), own)
+            for name in names_of(keys, own):
+                caches.setdefault(name, []).extend(names_of(assigned - keys, own))
+    times = names_of(Flow(tree, scopes).timed, own)
     return SourceFacts(times, {name: sorted(guards[name]) for name in guards}, caches)
 
 
-def _names_of(keys: set[_Key], scope: _Scope) -> list[str]:
+def scope_at(scopes: list[Scope], line: int) -> Scope:
+    return [scope for scope in scopes if _contains(scope.node, line)][-1]
+
+
+def names_of(keys: set[Key], scope: Scope) -> list[str]:
     names = {name for owner, name in keys if scope.key_of(name) == (owner, name)}
     return sorted(names | {f".{name}" for owner, name in keys if owner is None})
 
 
-def _branches(scope: _Scope) -> Iterator[tuple[set[_Key], set[_Key]]]:
+def _branches(scope: Scope) -> Iterator[tuple[set[Key], set[Key]]]:
     """For each `if`, yield what it assigns and what it tests, also through a flag like `is_best = loss < best`."""
-    assignments = list(_assignments(scope))
-    for node in _own_nodes(scope.node):
+    assignments = list(assignments_of(scope))
+    for node in own_nodes(scope.node):
         if isinstance(node, ast.If):
-            tested = _accessed([node.test], ast.Load, scope)
-            tested |= _accessed([value for key, value in assignments if key in tested], ast.Load, scope)
-            yield _accessed([*node.body, *node.orelse], ast.Store, scope), tested
+            tested = accessed([node.test], ast.Load, scope)
+            tested |= accessed([value for key, value in assignments if key in tested], ast.Load, scope)
+            yield accessed([*node.body, *node.orelse], ast.Store, scope), tested
 
 
-def _caches(scope: _Scope) -> Iterator[tuple[set[_Key], set[_Key]]]:
+def _caches(scope: Scope) -> Iterator[tuple[set[Key], set[Key]]]:
     """For each `if` that assigns an operand of a `!=` in its test, yield those operands and all that it assigns."""
-    for node in _own_nodes(scope.node):
+    for node in own_nodes(scope.node):
         if not isinstance(node, ast.If):
             continue
         comparisons = (inner for inner in ast.walk(node.test) if isinstance(inner, ast.Compare))
         unequal = [comparison for comparison in comparisons if isinstance(comparison.ops[0], ast.NotEq)]
         operands = (operand for comparison in unequal for operand in (comparison.left, *comparison.comparators))
         variables = [operand for operand in operands if isinstance(operand, ast.Name | ast.Attribute)]
-        assigned = _accessed(node.body, ast.Store, scope)
-        if keys := _accessed(variables, ast.Load, scope) & assigned:
+        assigned = accessed(node.body, ast.Store, scope)
+        if keys := accessed(variables, ast.Load, scope) & assigned:
             yield keys, assigned
 
 
-def _accessed(roots: Sequence[ast.AST], access: type[ast.expr_context], scope: _Scope) -> set[_Key]:
-    keys = set[_Key]()
+def accessed(roots: Sequence[ast.AST], access: type[ast.expr_context], scope: Scope) -> set[Key]:
+    keys = set[Key]()
     for node in (node for root in roots for node in ast.walk(root)):
         if isinstance(node, ast.Name) and isinstance(node.ctx, access):
             keys.add(scope.key_of(node.id))
@@ -103,28 +107,23 @@ def _accessed(roots: Sequence[ast.AST], access: type[ast.expr_context], scope: _
     return keys
 
 
-def _times(tree: ast.Module, scopes: list[_Scope]) -> set[_Key]:
-    flow = _Flow(tree)
-    assignments = [(scope, *pair) for scope in scopes for pair in _assignments(scope)]
-    count = -1
-    while count != len(flow.timed):
-        count = len(flow.timed)
-        flow.timed.update([key for scope, key, value in assignments if flow.is_timed(value, scope)])
-    return flow.timed
-
-
-class _Flow:
+class Flow:
     """Decides whether an expression is a time.
 
     Attributes:
         timed: The variables that are known to hold one, and the functions that return one.
     """
 
-    def __init__(self, tree: ast.Module) -> None:
-        self.timed = set[_Key]()
+    def __init__(self, tree: ast.Module, scopes: list[Scope]) -> None:
+        self.timed = set[Key]()
         self._clocks = set(_imported_clocks(tree))
+        assignments = [(scope, *pair) for scope in scopes for pair in assignments_of(scope)]
+        count = -1
+        while count != len(self.timed):
+            count = len(self.timed)
+            self.timed.update([key for scope, key, value in assignments if self.is_timed(value, scope)])
 
-    def is_timed(self, value: ast.expr, scope: _Scope) -> bool:
+    def is_timed(self, value: ast.expr, scope: Scope) -> bool:
         match value:
             case ast.Name(id=name):
                 is_clock = name in self._clocks and name not in scope.names
@@ -150,12 +149,12 @@ def _imported_clocks(tree: ast.Module) -> Iterator[str]:
             yield from (alias.asname or alias.name for alias in node.names)
 
 
-def _scopes(node: ast.AST, parent: _Scope | None) -> Iterator[_Scope]:
+def scopes_of(node: ast.AST, parent: Scope | None) -> Iterator[Scope]:
     """Yield the scope of `node`, and then those inside it."""
-    scope = _Scope(node, set(), set(), parent)
+    scope = Scope(node, set(), set(), parent)
     outer = set[str]()
-    functions: list[_Function] = []
-    for inner in _own_nodes(node):
+    functions: list[Function] = []
+    for inner in own_nodes(node):
         if isinstance(inner, ast.Name) and isinstance(inner.ctx, ast.Store):
             scope.names.add(inner.id)
         elif isinstance(inner, ast.arg):
@@ -164,45 +163,45 @@ def _scopes(node: ast.AST, parent: _Scope | None) -> Iterator[_Scope]:
             scope.shared.update(inner.names)
         elif isinstance(inner, ast.Nonlocal):
             outer.update(inner.names)
-        elif isinstance(inner, _Function):
+        elif isinstance(inner, Function):
             scope.names.add(inner.name)
             functions.append(inner)
     scope.names.difference_update(outer)
     yield scope
     for function in functions:
-        yield from _scopes(function, scope)
+        yield from scopes_of(function, scope)
 
 
-def _own_nodes(scope: ast.AST) -> Iterator[ast.AST]:
+def own_nodes(scope: ast.AST) -> Iterator[ast.AST]:
     """Like `ast.walk`, without the insides of further functions."""
     pending = list(ast.iter_child_nodes(scope))
     while pending:
         node = pending.pop()
         yield node
-        if not isinstance(node, _Function | ast.Lambda):
+        if not isinstance(node, Function | ast.Lambda):
             pending += ast.iter_child_nodes(node)
 
 
-def _assignments(scope: _Scope) -> Iterator[tuple[_Key, ast.expr]]:
+def assignments_of(scope: Scope) -> Iterator[tuple[Key, ast.expr]]:
     """Yield each target with its value. A function counts as the target of what it returns."""
-    for node in _own_nodes(scope.node):
+    for node in own_nodes(scope.node):
         if isinstance(node, ast.Assign):
             for target in node.targets:
                 yield from _paired(target, node.value, scope)
         elif isinstance(node, ast.AugAssign | ast.AnnAssign | ast.NamedExpr) and node.value is not None:
             yield from _paired(node.target, node.value, scope)
-        elif isinstance(node, ast.Return) and node.value is not None and isinstance(scope.node, _Function):
+        elif isinstance(node, ast.Return) and node.value is not None and isinstance(scope.node, Function):
             yield _key_of_function(scope.node, scope), node.value
 
 
-def _key_of_function(function: _Function, scope: _Scope) -> _Key:
+def _key_of_function(function: Function, scope: Scope) -> Key:
     is_method = [argument.arg for argument in function.args.args[:1]] == ["self"]
     if is_method or scope.parent is None:
         return None, function.name
     return scope.parent.key_of(function.name)
 
 
-def _paired(target: ast.expr, value: ast.expr, scope: _Scope) -> Iterator[tuple[_Key, ast.expr]]:
+def _paired(target: ast.expr, value: ast.expr, scope: Scope) -> Iterator[tuple[Key, ast.expr]]:
     if isinstance(target, ast.Name):
         yield scope.key_of(target.id), value
     elif isinstance(target, ast.Attribute):
@@ -213,6 +212,6 @@ def _paired(target: ast.expr, value: ast.expr, scope: _Scope) -> Iterator[tuple[
 
 
 def _contains(scope: ast.AST, line: int) -> bool:
-    if isinstance(scope, _Function):
+    if isinstance(scope, Function):
         return scope.lineno <= line <= (scope.end_lineno or line)
     return True

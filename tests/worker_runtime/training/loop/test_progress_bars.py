@@ -43,4 +43,4 @@ def over_epochs(round):
 def test_bars_count_on(train):
     first = Run(train)
     for step in (2, 5, 8):
-        assert Run(train, first.saved, step).result == first.result[step:]
+        assert Run(train, first.saved, step).result == first.result

@@ -154,7 +154,7 @@ def test_a_flag_and_the_numbers_of_a_buffer_stay_as_the_set_up_leaves_them():
             buffer.add(step)
         return openings, buffer.size
 
-    assert Run(train, Run(train).saved, 2).result == ([3], 2)
+    assert Run(train, Run(train).saved, 2).result == ([1, 3], 2)
 
 
 def test_a_later_job_keeps_its_options_and_learns_which_number_has_come_back(capfd):

@@ -1,0 +1,280 @@
+"""The lists and dicts that a script has not passed to its loop."""
+
+import json
+import os
+import pickle
+import random
+import time
+from collections import Counter, OrderedDict, defaultdict, deque
+from pathlib import Path
+
+import numpy as np
+import pytest
+import torch
+
+from perdure.worker_runtime.training.own_variables import history_copies
+from perdure.worker_runtime.training.own_variables.history_copies import Copier, NotPlain, created
+
+from ..loop.runs import Run, build, update, weights
+from .test_objects import assert_every_resume_is_exact
+
+
+def saved_histories(run, step):
+    return {path[-1] for path in run.saved[step]["perdure_own"]["record"][3]}
+
+
+def resumed(train, step=2):
+    return Run(train, Run(train).saved, step).result
+
+
+def best_model(round):
+    val_losses, best_path = [], None
+    for step, _ in round.steps(6):
+        val_losses.append(abs(step - 2.25))
+        if val_losses[-1] <= min(val_losses):
+            best_path = f"model {step}"
+        if len(val_losses) > 3 and min(val_losses[-3:]) > min(val_losses):
+            break
+    return val_losses, best_path
+
+
+def all_kinds(round):
+    train_losses = []
+    history = {"train": train_losses, "val": [], "sums": {"loss": torch.zeros(())}, "pending": 1}
+    both = [train_losses, history]
+    window, recent, counts = deque(maxlen=3), [], Counter()
+    nested = defaultdict(lambda: defaultdict(list))
+    for step, _ in round.steps(5):
+        train_losses.append(torch.tensor([step / 2]))
+        history["val"].append((step, {"loss": np.float32(step), "at": Path("best.pt")}))
+        history["sums"]["loss"] += step
+        history.pop("pending", None)
+        window.append(step)
+        recent = [*recent[-1:], step]
+        counts[step % 2] += 1
+        nested[step % 2][step].append("text")
+    return repr([both, window, recent, counts, dict(nested)])
+
+
+class Trainer:
+    def __init__(self):
+        self.model, self.optimizer, self.loader = build()
+        self.losses = []
+
+    def fit(self, round):
+        rates, by_epoch = [0.1, 0.2, 0.3], {}
+        for epoch, loader in round.epochs(3, model=self.model, optimizer=self.optimizer, loader=self.loader):
+            name = f"{rates.pop(0)} after {len(self.losses)}"
+            current = by_epoch[epoch] = []
+            for batch in loader:
+                update(self.model, self.optimizer, batch)
+                self.losses.append(batch.sum().item())
+                current.append(name)
+        return self.losses, by_epoch, weights(self.model)
+
+
+@pytest.mark.parametrize("train", [best_model, all_kinds, lambda round: Trainer().fit(round)])
+def test_a_resume_from_any_boundary_has_the_same_histories(train):
+    first = assert_every_resume_is_exact(train)
+    second = Run(train, {2: first.saved[2]}, 2)
+    assert Run(train, second.saved, 4).result == first.result
+
+
+def test_options_flags_and_unchanged_data_come_from_the_set_up():
+    def train(round, limit=1, names="abc"):
+        dataset = list(range(100_000))
+        config = {"limit": limit, "seen": 0, "is_logging": False, "device": torch.device("cpu")}
+        order, starts = list(names), 0.0
+        for _ in round.steps(3):
+            if not config["is_logging"]:
+                config["is_logging"] = True
+                starts += 1
+            config["seen"] += dataset[1]
+            order.reverse()
+        return config["limit"], config["seen"], starts, order
+
+    first = Run(train)
+    assert saved_histories(first, 2) == {"config", "order"}
+    assert Run(lambda round: train(round, 2, "xy"), first.saved, 1).result == (2, 3, 2, ["x", "y"])
+
+
+def test_a_time_starts_over_only_if_a_condition_reads_it():
+    def train(round):
+        budget, stats, logged = [], {"spent": 0.0, "steps": []}, []
+        for step, _ in round.steps(4):
+            began = time.monotonic()
+            seconds = time.monotonic() - began + 1
+            budget.append(seconds)
+            stats["spent"] += seconds
+            stats["steps"].append(step)
+            logged.extend([{"step": step}] * 9)
+            logged.append({"step": step, "seconds": seconds})
+            if sum(budget) > 60 or stats["spent"] > 60 or logged[-1]["step"] > 60:
+                break
+        return len(budget), int(stats["spent"]), stats["steps"], len(logged)
+
+    assert resumed(train) == (2, 2, [1, 2, 3, 4], 40)
+
+
+def test_a_history_that_the_script_loads_is_not_doubled(tmp_path):
+    file = tmp_path / "history.json"
+
+    def into_the_same_list(round):
+        steps = json.loads(file.read_text())
+        for step, _ in round.steps(4):
+            steps.append([step])
+        return steps
+
+    def into_another_list(round):
+        earlier, steps = json.loads(file.read_text()), []
+        for step, _ in round.steps(4):
+            steps.append((step,))
+        return json.loads(json.dumps(earlier + steps))
+
+    for train, contents in ((into_the_same_list, "[[1], [2], [3]]"), (into_another_list, "[[1], [2]]")):
+        file.write_text("[]")
+        first = Run(train)
+        file.write_text(contents)
+        assert Run(train, first.saved, 2).result == first.result
+
+
+def keep_newest(paths):
+    while len(paths) > 1:
+        paths.pop(0).unlink()
+
+
+def test_a_list_of_files_to_delete_starts_over(tmp_path):
+    def train(round):
+        kept, copies = [], []
+        for step, _ in round.steps(4):
+            kept.append(tmp_path / str(step))
+            kept[-1].touch()
+            if len(kept) > 1:
+                oldest = kept.pop(0)
+                os.remove(oldest)
+            copies.append(tmp_path / f"copy {step}")
+            copies[-1].touch()
+            keep_newest(copies)
+        return kept
+
+    assert resumed(train) == [tmp_path / "4"]
+
+
+def test_a_list_that_each_process_appends_to_a_file_starts_over(tmp_path):
+    def train(round):
+        rows = []
+        try:
+            for step, _ in round.steps(4):
+                rows.append(f"{step} ")
+        finally:
+            with (tmp_path / "log").open("a") as file:
+                file.writelines(rows)
+
+    resumed(train)
+    assert (tmp_path / "log").read_text() == "1 2 3 4 3 4 "
+
+
+def shuffled(items):
+    generator = random.Random(0)
+    while True:
+        generator.shuffle(items)
+        yield from items
+
+
+def test_a_list_that_the_data_changes_is_left_to_the_data():
+    def train(round):
+        order, total = list(range(3)), 0
+        batches = shuffled(order)
+        for _ in round.steps(8, batches=batches):
+            total = 3 * total + next(batches)
+        return total
+
+    assert_every_resume_is_exact(train)
+
+
+def test_a_list_starts_over_with_what_cannot_be_saved(tmp_path):
+    def train(round):
+        images, labels, header, log = [], [], [], None
+        for step, _ in round.steps(4):
+            if not header:
+                header += range(9)
+                log = (tmp_path / "log").open("w")
+            images.append(torch.zeros(7))
+            labels.append(step)
+            if images[0].sum() > 0:
+                break
+        log.close()
+        return len(images), labels
+
+    assert resumed(train) == (2, [3, 4])
+
+
+def test_a_secret_is_not_saved(monkeypatch):
+    def train(round):
+        short, long = [], []
+        for _ in round.steps(2):
+            short.append(os.environ["HUB_TOKEN"])
+            long += [os.environ["HUB_TOKEN"], *range(99)]
+
+    monkeypatch.setenv("HUB_TOKEN", "the first secret value")
+    assert b"first secret" not in pickle.dumps(Run(train).saved[2]["perdure_own"])
+
+
+def copied(copier, value, *, is_thorough=False):
+    copier.begin(is_thorough=is_thorough)
+    return copier.copy(value)
+
+
+@pytest.mark.parametrize("kind", [list, deque, lambda items: dict(enumerate(items))])
+def test_a_long_container_comes_back_with_all_kinds_of_items(kind):
+    items = [0.5, "text", None, np.int8(3), torch.ones(1, 1).half(), torch.tensor(2), (1, [2]), OrderedDict(a=Path())]
+    copier, value = Copier({}, lambda _: False), kind([])
+    for number, item in enumerate(items * 40):
+        if isinstance(value, dict):
+            value[number] = item
+        else:
+            value.append(item)
+        stored = copied(copier, value)
+    assert repr(created(stored, torch.clone)) == repr(value)
+
+
+def test_a_step_pickles_only_the_end_of_a_long_list(monkeypatch):
+    copier, losses, lengths = Copier({}, lambda _: False), [number / 7 for number in range(1_000_000)], []
+    copied(copier, losses)
+    items_in = history_copies.items_in
+
+    def counted(container, start, stop):
+        lengths.append(stop - start)
+        return items_in(container, start, stop)
+
+    monkeypatch.setattr(history_copies, "items_in", counted)
+    for _ in range(100):
+        losses.append(0.5)
+        stored = copied(copier, losses)
+    assert sum(lengths) < 100 * 50
+    assert sum(len(data) for _, data, _ in stored[2] if isinstance(data, bytes)) < 1 << 20
+    assert created(stored, torch.clone) == losses
+
+
+def test_a_change_inside_a_long_list_prevents_a_rescue_and_reaches_the_next_checkpoint():
+    copier, losses = Copier({}, lambda _: False), [0.0] * 5000
+    copied(copier, losses)
+    losses.append(1.0)  # by the interrupted step
+    assert not copier.is_outdated()
+    losses[2500] = 2.0
+    copied(copier, losses)
+    assert copier.is_outdated()
+    assert created(copied(copier, losses, is_thorough=True), torch.clone) == losses
+    assert copier.has_missed_change
+
+
+def test_a_large_buffer_that_each_step_shifts_is_given_up():
+    def shift(length):
+        copier, buffer = Copier({}, lambda _: False), deque(map(float, range(length)), length)
+        for step in range(200):
+            buffer.append(step / 2)
+            copied(copier, buffer)
+
+    shift(1000)
+    with pytest.raises(NotPlain, match="changes too often"):
+        shift(50_000)

@@ -1,0 +1,301 @@
+"""The *histories* in a loop's own variables: the lists, deques and dicts of plain data that training changes.
+
+A dict may also hold options and flags, so only its changed entries are saved, and no flag. A resume replaces the
+contents of a list and never adds to them, so a script may also load its history from a file.
+
+These stay as the set-up leaves them:
+
+- Those that `history_facts` finds in the source, and one that guards the opening of a file or the like.
+- A list that the set-up fills with other items than in the saving job. It may be an option, or this rank's data.
+- A list whose entries the set-up has loaded into another list, as for `json.dump(earlier + losses, file)`.
+- A list that is as long as one that cannot be saved, unless a condition reads it. It may be that one's labels.
+"""
+
+from collections import defaultdict
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from copy import copy
+from os import environ
+from typing import Any, NamedTuple
+
+from torch import Tensor
+from xxhash import xxh3_64_intdigest
+
+from ....checkpoint_io.state.clocks import is_timer_start
+from ....checkpoint_io.state.objects.nodes import MISSING, class_of, is_same
+from ....checkpoint_io.state.objects.slots import refill
+from ....protocol.host.credentials import secret_variables
+from ...rank.rescue.watching import versions
+from .history_copies import (
+    ATOMS,
+    CONTAINERS,
+    DICTS,
+    MUTABLE,
+    Copier,
+    NotPlain,
+    are_same,
+    created,
+    is_short,
+    is_single,
+    sample_of,
+)
+from .history_facts import WHOLE
+from .holdings import PassedState
+from .scope import LoopScope, Path
+
+_WATCHED = 32
+"""How many containers inside a value of the set-up each step compares."""
+_DEPTH = 3
+
+Histories = dict[Path, tuple[Any, ...]]
+"""The fields of a `_Saved` for each variable."""
+
+
+class _Saved(NamedTuple):
+    """A variable, or an entry of a dict. It has either `contents` or `entries`.
+
+    is_in_place: the value is that of the set-up, to which others may refer.
+    first: a hash of the items after the set-up, or None if there were none.
+    entries: the fields of a `_Saved` for each changed entry of a short dict, or None for a removed one.
+    """
+
+    is_in_place: bool
+    first: int | None = None
+    contents: Any = None
+    entries: dict[Any, Any] | None = None
+
+
+class _Built:
+    """A value as the set-up has left it. Once it has changed, this keeps none of its items alive."""
+
+    def __init__(self, value: Any, is_foreign: Callable[[object], bool], depth: int = 0) -> None:
+        self.id = id(value)
+        self.has_changed = False
+        self._value = value
+        self._samples: list[tuple[Any, int, list[Any]]] = []
+        self._tensors: list[Tensor] = []
+        self.entries: dict[Any, _Built] | None = None
+        if depth == 0 or not is_foreign(value):
+            self._watch(value, is_foreign)
+            if _has_entries(value) and depth < _DEPTH:
+                self.entries = {key: _Built(entry, is_foreign, depth + 1) for key, entry in value.items()}
+        self._versions = versions(self._tensors)
+        self.size = sum(length for _, length, _ in self._samples)
+        self.first = None
+        if self.size:
+            atoms = [item for _, _, sample in self._samples for item in sample if class_of(item) in ATOMS]
+            self.first = xxh3_64_intdigest(ascii(atoms).encode(), self.size)
+
+    def _watch(self, value: Any, is_foreign: Callable[[object], bool]) -> None:
+        found = [value]
+        for each in found:
+            if is_single(each):
+                self._tensors.append(each)
+            elif class_of(each) in CONTAINERS and len(self._samples) < _WATCHED:
+                sample = sample_of(each, len(each))
+                self._samples.append((each, len(each), sample))
+                if is_short(each):
+                    found += (item for item in sample if not is_foreign(item))
+
+    def differs_from(self, value: object) -> bool:
+        if not self.has_changed and not (is_same(self._value, value) and self._is_untouched()):
+            self.note_change()
+        return self.has_changed
+
+    def _is_untouched(self) -> bool:
+        for container, length, sample in self._samples:
+            if len(container) != length or not are_same(sample, sample_of(container, length)):
+                return False
+        return not self._tensors or versions(self._tensors) == self._versions
+
+    def note_change(self) -> None:
+        self.has_changed = True
+        self._value = None
+        self._samples = []
+        self._tensors = []
+
+
+class OwnHistories:
+    """Follows the histories from the loop's beginning.
+
+    Attributes:
+        present: The result of the latest `read`.
+    """
+
+    def __init__(self, scope: LoopScope, values: Mapping[Path, Any], state: PassedState) -> None:
+        self._scope = scope
+        self._state = state
+        self._ids = {
+            path: id(value) for path, value in values.items() if _may_change(value) and scope.is_loops_own(path)
+        }
+        """Of the variables that still have the value of the set-up. Another container only refers to such a value."""
+        self._shared = set(self._ids.values())
+        lists = {path: values[path] for path in self._ids if class_of(values[path]) in MUTABLE}
+        omitted = {id(value) for path, value in lists.items() if self._is_of_one_process(path, value)}
+        self._built = {path: _Built(value, self._is_foreign) for path, value in lists.items() if not state.has(value)}
+        secrets = secret_variables(environ)
+        followed = (path for path in self._built if self._ids[path] not in omitted)
+        self._copiers = {path: Copier(secrets, self._is_foreign) for path in followed}
+        self.present: Histories = {}
+
+    def _is_of_one_process(self, path: Path, value: object) -> bool:
+        timed_keys = self._scope.timed_keys(path)
+        if timed_keys and (WHOLE in timed_keys or class_of(value) not in DICTS):
+            return True
+        return str(path[-1]).startswith("__") or self._scope.is_of_one_process(path)
+
+    def _is_foreign(self, value: object) -> bool:
+        return id(value) in self._shared or self._state.has(value)
+
+    # ---- saving ---------------------------------------------------------------------------------------------------
+
+    def read(self, values: Mapping[Path, Any], *, is_thorough: bool) -> bool:
+        """Note the present contents. Return whether a thorough read has found a change that the steps have missed."""
+        self._ids = {path: address for path, address in self._ids.items() if id(values.get(path)) == address}
+        self._shared = set(self._ids.values())
+        self.present = {}
+        changed = [path for path, built in self._built.items() if built.differs_from(values.get(path))]
+        changed = [path for path in changed if class_of(values.get(path)) in MUTABLE]
+        for path in changed:
+            is_alias = path not in self._ids and self._is_foreign(values[path])
+            if path in self._copiers and not is_alias and not self._guards_resource(path, values):
+                self._read_variable(path, values[path], is_thorough=is_thorough)
+        unsaved_lengths = {len(values[path]) for path in changed if path not in self.present} - {0}
+        for path in list(self.present):
+            is_list = class_of(values[path]) not in DICTS
+            if is_list and len(values[path]) in unsaved_lengths and not self._scope.is_tested(path):
+                del self.present[path]
+        return any(self._copiers[path].has_missed_change for path in self.present)
+
+    def _guards_resource(self, path: Path, values: Mapping[Path, Any]) -> bool:
+        guarded = (values[other] for other in self._scope.guarded_by(path, values))
+        is_local = self._state.graph.locality.is_local
+        return any(is_local(value) and getattr(value, "closed", None) is not True for value in guarded)
+
+    def _read_variable(self, path: Path, value: object, *, is_thorough: bool) -> None:
+        self._copiers[path].begin(is_thorough=is_thorough)
+        with suppress(NotPlain):  # most such variables are caches or buffers of data
+            self.present[path] = self._saved(path, value, self._built[path])
+
+    def _saved(self, path: Path, value: Any, built: _Built | None) -> tuple[Any, ...]:
+        copier = self._copiers[path]
+        if built is None:
+            return tuple(_Saved(is_in_place=False, contents=copier.copy(value)))
+        is_in_place = id(value) == built.id
+        if built.entries is None or not _has_entries(value):
+            return tuple(_Saved(is_in_place, built.first, copier.copy(value)))
+        entries: dict[Any, Any] = dict.fromkeys(key for key in built.entries if key not in value)
+        for key, entry in value.items():
+            inner = built.entries.get(key)
+            if (inner is None or inner.differs_from(entry)) and not self._starts_over(path, key, entry):
+                copier.check_key(key)
+                entries[key] = self._saved(path, entry, inner)
+        return tuple(_Saved(is_in_place, entries=entries))
+
+    def _starts_over(self, path: Path, key: object, entry: object) -> bool:
+        return type(entry) is bool or is_timer_start(entry) or key in self._scope.timed_keys(path)
+
+    def unchanged_sizes(self) -> dict[Path, int]:
+        return {path: built.size for path, built in self._built.items() if not built.has_changed and self.present}
+
+    def find_missed_change(self) -> Path | None:
+        """After a fault, return a variable that may have changed although the latest read has not noticed that."""
+        return next((path for path in self.present if self._copiers[path].is_outdated()), None)
+
+    # ---- restoring ------------------------------------------------------------------------------------------------
+
+    def write(self, histories: Histories, sizes: Mapping[Path, int]) -> None:
+        """Restore a value of `present`. sizes: the `unchanged_sizes` of that time."""
+        values = self._scope.read()
+        grown = (path for path, size in sizes.items() if path in self._built and self._built[path].size > size)
+        reloaded = [values.get(path) for path in grown]
+        for path, fields in histories.items():
+            present = values.get(path)
+            if path not in self._copiers or class_of(present) not in MUTABLE:
+                continue
+            value = self._restored(path, _Saved(*fields), present, self._built[path], reloaded)
+            if value is not present:
+                self._scope.assign(path, value)
+
+    def _restored(self, path: Path, saved: _Saved, present: Any, built: _Built | None, reloaded: list[Any]) -> Any:
+        """Return `present` with the saved contents, or else a new value."""
+        may_fill = saved.is_in_place or not (self._is_foreign(present) or (built and built.id == id(present)))
+        if saved.entries is None:
+            value = created(saved.contents, self._placed)
+            if built is not None and class_of(value) in MUTABLE and saved.first not in (None, built.first):
+                return present
+            if any(_has_first_entry(other, value) for other in reloaded):
+                return present
+            value = _filled(present, value, may_fill=may_fill)
+        else:
+            value = present
+            if class_of(present) not in DICTS:
+                value = dict[Any, Any]()
+            if not may_fill:
+                value = copy(value)
+            self._restore_entries(path, saved.entries, value, built, reloaded)
+        if built is not None:
+            built.note_change()
+            built.first = saved.first
+        return value
+
+    def _restore_entries(
+        self, path: Path, entries: dict[Any, Any], value: Any, built: _Built | None, reloaded: list[Any]
+    ) -> None:
+        inner = (built and built.entries) or {}
+        for key in [key for key in value if key not in inner and key not in entries]:  # from an epoch's preamble
+            if not self._starts_over(path, key, value[key]):
+                del value[key]
+        for key, fields in entries.items():
+            if fields is None:
+                value.pop(key, None)
+                continue
+            saved = _Saved(*fields)
+            is_container = class_of(saved.contents) is tuple
+            if class_of(value) is defaultdict and value.default_factory and is_container:
+                value[key]
+            others = [other.get(key) for other in reloaded if class_of(other) in DICTS]
+            entry = self._restored(path, saved, value.get(key, MISSING), inner.get(key), others)
+            if entry is not MISSING:
+                value[key] = entry
+
+    def _placed(self, tensor: Tensor) -> Tensor:
+        return tensor.to(self._state.device_of_type(tensor.device.type), copy=True)
+
+
+def _may_change(value: object) -> bool:
+    return class_of(value) in MUTABLE or is_single(value)
+
+
+def _has_entries(value: object) -> bool:
+    return class_of(value) in DICTS and is_short(value)
+
+
+def _filled(present: Any, value: Any, *, may_fill: bool) -> Any:
+    """A new value keeps the factory of a `defaultdict`, which may be a function of the script."""
+    kind = class_of(value)
+    if kind not in MUTABLE or class_of(present) is not kind:
+        return value
+    if kind is defaultdict and not may_fill:
+        value.default_factory = value.default_factory or present.default_factory
+    if not may_fill or getattr(present, "maxlen", None) != getattr(value, "maxlen", None):
+        return value
+    if kind in DICTS:
+        present.clear()
+        present.update(value)
+    else:
+        refill(present, value)
+    return present
+
+
+def _has_first_entry(other: Any, history: Any) -> bool:
+    """Compare texts, because a file has turned tuples into lists."""
+    if class_of(other) is not list or class_of(history) is not list or not history:
+        return False
+    return _as_text(history[0]) in map(_as_text, other)
+
+
+def _as_text(entry: Any) -> str:
+    if class_of(entry) in (list, tuple):
+        return str(list(map(_as_text, entry)))
+    return str(entry)
