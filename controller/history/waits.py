@@ -4,6 +4,7 @@ from collections.abc import Collection
 from heapq import nsmallest
 
 from ...protocol.host.text import and_more, counted
+from ..core.agents.sizing import awaits_agents
 from ..core.state import wording
 from ..core.state.job_state import JobState
 from ..core.state.phase import JobPhase, Timer
@@ -66,7 +67,7 @@ def _after_a_fault(job: JobState) -> str:
 def _before_a_round(job: JobState) -> str:
     roster = job.roster
     missing = max(job.expected, 1) - roster.agents_not_lost()
-    if job.phase is JobPhase.FORMING and missing > 0:
+    if job.phase is JobPhase.FORMING and awaits_agents(job):
         return f"{missing} of {counted(max(job.expected, 1), 'agent')} to join"
     for standings, verb in ((COMING, "start"), (LEAVING, "exit")):
         if slots := [record.slot for standing in standings for record in roster.census.of[standing]]:

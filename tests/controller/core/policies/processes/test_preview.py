@@ -5,6 +5,7 @@ import pytest
 
 from perdure.controller.core.state.events import Attached, LinkLost
 from perdure.controller.core.state.phase import JobPhase
+from perdure.controller.history.waits import waiting_for
 from perdure.protocol.exit_codes import ExitCode
 from perdure.protocol.messages.controller_agent import Phase, SlotPhase
 from perdure.protocol.reports.node_health import UNKNOWN_DOMAIN, HealthFinding, Problem
@@ -83,6 +84,7 @@ def test_hot_spares_take_the_place_of_a_lost_agent_at_once(lost, before_preview)
         assert core.order(first).world_size == 0
         join(core, last)
     assert core.order(first).world_size == 4
+    assert "to join" not in waiting_for(core.state, awaits_first_step=False)
     slots = [f"{agent}/{index}" for agent in (first, last) for index in range(2)]
     core.reach_barrier(*slots)
     assert (core.phase, core.assigned) == (JobPhase.RUNNING, slots)
@@ -96,6 +98,7 @@ def test_a_lost_agent_is_awaited_for_its_ranks_or_its_local_checkpoints(settings
     core.do(LinkLost("n0", dead=True))
     join(core, "n2")
     assert core.order("n1").world_size == 0
+    assert waiting_for(core.state, awaits_first_step=False) == "1 of 3 agents to join"
 
 
 def test_a_lost_agent_is_awaited_again_if_a_needed_process_dies():
