@@ -143,9 +143,10 @@ class _LargeRecord:
 
 
 class MetadataDigest(NamedTuple):
-    """The hash of a `DCP_METADATA`, and the ID of the save that has written it."""
+    """The ID of the save that has written a `DCP_METADATA`, and that file's size and hash."""
 
     save_id: str
+    size: int
     digest: str
 
 
@@ -159,7 +160,23 @@ def metadata_digest(checkpoint: Location) -> MetadataDigest | None:
     match = _SAVE_ID.search(content)
     if match is None:
         return None
-    return MetadataDigest(match[1].decode(), xxhash.xxh3_64_hexdigest(content))
+    return MetadataDigest(match[1].decode(), len(content), xxhash.xxh3_64_hexdigest(content))
+
+
+def metadata_damage(checkpoint: Location, committed: MetadataDigest | None) -> str | None:
+    """Describe damage after which DCP may silently leave a part of a tensor unloaded, or return None. Raises OSError.
+
+    Another ID means that Megatron alone has saved over the checkpoint. Another size means that a tool has edited the
+    file, or that it is truncated, which `records_by_file` finds.
+    """
+    if committed is None:
+        return None
+    found = metadata_digest(checkpoint)
+    if found is None or found.save_id != committed.save_id or found.size != committed.size:
+        return None
+    if found.digest == committed.digest:
+        return None
+    return f"{DCP_METADATA} has changed since its commit"
 
 
 def records_by_file(checkpoint: Location) -> dict[str, list[Record]]:

@@ -36,7 +36,7 @@ from ....checkpoint_io.format.torch_records import (
     Crcs,
     compare_crcs,
     compare_file,
-    metadata_digest,
+    metadata_damage,
     records_by_file,
     whole_file,
 )
@@ -231,15 +231,10 @@ def visible_damage(checkpoint: Path) -> str | None:
 
 
 def _changed_metadata(checkpoint: Path) -> str | None:
-    """With a wrong position or size of a chunk in that file, DCP silently leaves a part of a tensor as it was."""
     origin = read_origin(checkpoint)
-    if origin is None or origin.metadata is None:
+    if origin is None:
         return None
-    found = metadata_digest(checkpoint)
-    # Another ID means that Megatron alone has saved over the checkpoint, and has left the origin there.
-    if found is None or found.save_id != origin.metadata.save_id or found == origin.metadata:
-        return None
-    return f"{DCP_METADATA} has changed since its commit"
+    return metadata_damage(checkpoint, origin.metadata)
 
 
 def _damaged_small_file(checkpoint: Path) -> str | None:

@@ -6,6 +6,9 @@ import pytest
 import torch
 import torch.distributed.checkpoint as dcp
 
+from perdure.integrations.megatron.checkpoints.native_format import store_origin
+from perdure.integrations.megatron.checkpoints.origin import ORIGIN_FILE, Origin, ResumeCandidate
+
 from ...checkpoint_io.sample_checkpoints import flip_bit
 from ...mentions import Mentions
 from ..checkpoint_directories import call, objects
@@ -28,11 +31,14 @@ def written(directory):
         (SHARD, os.unlink),
         ("train_state.pt", lambda path: flip_bit(path, 8 * 8000)),
         (".metadata", lambda path: os.truncate(path, 100)),
+        (".metadata", lambda path: flip_bit(path, 8 * path.read_bytes().index(b"weight"))),
+        (ORIGIN_FILE, lambda path: os.truncate(path, 100)),
     ],
 )
 def test_a_damaged_file_is_named(tmp_path, capsys, name, damage):
     written(tmp_path / "iter_0000002")
     newest = written(tmp_path / "iter_0000004")
+    store_origin(ResumeCandidate(4, Origin(), str(tmp_path)))
     assert call(capsys, "verify", tmp_path)[0] == 0
     damage(newest / name)
     code, _, errors = call(capsys, "verify", tmp_path)

@@ -2,6 +2,7 @@
 
 import contextlib
 import pickle
+import pickletools
 import tarfile
 import zipfile
 from types import SimpleNamespace
@@ -47,11 +48,21 @@ def flip_in_last_layer(checkpoint):
 
 def shrink_chunk(checkpoint, name):
     """Flip the lowest set bit of a chunk's size in the metadata."""
-    metadata = pickle.loads((checkpoint / ".metadata").read_bytes())
-    chunk = metadata.state_dict_metadata[name].chunks[0]
-    *others, last = chunk.sizes
-    chunk.sizes = torch.Size([*others, last & (last - 1)])
-    (checkpoint / ".metadata").write_bytes(pickle.dumps(metadata))
+    path = checkpoint / ".metadata"
+    content = path.read_bytes()
+
+    def last_size(content):
+        return pickle.loads(content).state_dict_metadata[name].chunks[0].sizes[-1]
+
+    size = last_size(content)
+    bit = (size & -size).bit_length() - 1
+    for opcode, value, position in pickletools.genops(content):
+        if opcode.name.startswith("BININT") and value == size:
+            flip_bit(path, 8 * (position + 1) + bit)
+            if last_size(path.read_bytes()) < size:
+                return
+            path.write_bytes(content)
+    pytest.fail(f"the metadata has no size of {name}")
 
 
 @pytest.fixture
@@ -100,6 +111,29 @@ def test_changed_metadata_is_damage_unless_another_save_has_written_it(tmp_path)
     assert visible_damage(chosen.path) == Mentions(".metadata has changed")
     dcp.save({"weight": WEIGHT}, checkpoint_id=chosen.path, no_dist=True)
     assert visible_damage(chosen.path) is None
+
+
+@pytest.mark.filterwarnings("ignore::UserWarning")
+def test_metadata_that_a_tool_has_edited_is_no_damage_but_a_truncated_one_is(tmp_path):
+    chosen = ResumeCandidate(4, Origin(), str(tmp_path))
+    dcp.save({"weight": WEIGHT, "obsolete": WEIGHT}, checkpoint_id=chosen.path, no_dist=True)
+    store_origin(chosen)
+    path = chosen.path / ".metadata"
+    metadata = pickle.loads(path.read_bytes())
+    del metadata.state_dict_metadata["obsolete"]
+    path.write_bytes(pickle.dumps(metadata))
+    assert visible_damage(chosen.path) is None
+    path.write_bytes(path.read_bytes()[:-1])
+    assert visible_damage(chosen.path) == Mentions(".metadata")
+
+
+def test_the_stored_digest_of_the_metadata_is_compared(tmp_path):
+    with tarfile.open(ROOT / "tests/stored/megatron-metadata-1.tar.xz") as archive:
+        archive.extractall(tmp_path, filter="data")
+    checkpoint = tmp_path / "iter_0000004"
+    assert visible_damage(checkpoint) is None
+    shrink_chunk(checkpoint, "weight")
+    assert visible_damage(checkpoint) == Mentions(".metadata has changed")
 
 
 @pytest.mark.filterwarnings("ignore::UserWarning")
