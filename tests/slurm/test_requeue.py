@@ -267,7 +267,9 @@ def test_a_preempted_job_that_slurm_would_not_requeue_is_requeued(submit_waiting
         (job.folder / "finish").touch()
         if "-p lo" in directives:  # Slurm does not signal that component
             until(lambda: job.slurm_state().get("PreemptTime", "").startswith("2"), job.describe)
-            slurm("scancel", "--signal=TERM", f"{job.id}+0.0")
+            # scancel fails if the step ends before the reply, so the test waits for the signal's effect instead.
+            subprocess.run(["scancel", "--signal=TERM", f"{job.id}+0.0"], check=False, timeout=60)
+            until((job.folder / "signalled").exists, job.describe)
     assert end_after(job, restarts=1) in [("COMPLETED", 1), ("PREEMPTED", 1)], job.describe()
 
 

@@ -11,7 +11,7 @@ import pytest
 from perdure.protocol.exit_codes import ExitCode
 
 from ...slurm.harness import heal, slurm, until
-from ...slurm.readme import submitted_plainly
+from ...slurm.readme import submitted_plainly, user_environment
 from ...suites import in_release
 from ..extra_packages import python_path
 from .jobs import reports, resumed_from, tracked_step, weights
@@ -204,17 +204,28 @@ def with_readmes_line(job, events, env):
     return submitted_plainly(job, env | {"RESHARDABLE": "1"}, nodes=1, nproc=2, arguments=[json.dumps(events)])
 
 
+def steps_at_risk(job):
+    """Return the steps that a failed process costs now. The log repeats `AT_RISK` only for a large change."""
+    command = ["perdure", "status", job.run_dir, "--json"]
+    done = subprocess.run(command, env=user_environment(), capture_output=True, timeout=WITHIN_S)
+    risk = json.loads(done.stdout)["at_risk"]
+    if risk is None:  # the round has not measured it yet
+        return job.log("at_risk")[-1]["process_steps"]
+    return risk["process"]["steps"]
+
+
 def fault_before(job, gpus, step, failing_gpus=()):
-    """Release rank 0 into a fault before `step`. Return its node, and the earliest step that `AT_RISK` allows."""
+    """Release rank 0 into a fault before `step`. Return its node, and the earliest step that the stated risk allows."""
     node = node_of(job, f"hold:0:{step}")
     # The held job never learns its automatic intervals, so the first line comes only after the time of 60 steps.
     risks = until(lambda: job.log("at_risk"), job.describe, WITHIN_S)
     assert "Bridge writes the checkpoints itself" in risks[0]["text"]
+    earliest = max(step - 1 - steps_at_risk(job), 1)
     for index in failing_gpus:
         gpus.xid(index, 79, node=node)
         gpus.lost(index, node=node)
     (job.folder / f"continue:{step}").touch()
-    return node, max(step - 1 - risks[-1]["process_steps"], 1)
+    return node, earliest
 
 
 def check_resumes_from_standbys(job, earliest_steps):
