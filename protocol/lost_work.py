@@ -6,18 +6,28 @@ import msgspec
 
 
 class LossReason(StrEnum):
-    """Why more work was lost than stated. The values appear in the log, and docs/recovery.md explains them."""
+    """Why more work was lost than stated. The values appear in the log, and docs/recovery.md lists them."""
 
     NO_RESCUE = "no_rescue"
+    """The fault allowed no rescue, as during the update."""
     LATE_CHECKPOINT = "late_checkpoint"
+    """A checkpoint was skipped or unusually slow."""
     TOO_COSTLY = "too_costly"
+    """Saving the steps would have taken longer than repeating them."""
     SECOND_FAULT = "second_fault"
+    """Several ranks, writer processes or nodes failed before the job had recovered."""
     ABRUPT_END = "abrupt_end"
+    """The whole job was killed, or ended before its ranks could save."""
     SUSPECT_STATE = "suspect_state"
+    """The later steps may be wrong, or their checkpoint is quarantined."""
     DAMAGED_CHECKPOINT = "damaged_checkpoint"
+    """A complete checkpoint is damaged."""
     FAILING_STORAGE = "failing_storage"
+    """A tier refused the write."""
     MISSING_CHECKPOINT = "missing_checkpoint"
+    """A complete checkpoint was deleted, or is only on other nodes."""
     UNEXPLAINED = "unexplained"
+    """No other reason applies, which probably means a bug in perdure."""
 
 
 class Setback(msgspec.Struct, frozen=True):

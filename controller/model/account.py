@@ -1,4 +1,9 @@
-"""The GPU time and the steps of a training, for any period. Each rank counts as one GPU."""
+"""The GPU time and the steps of a training, for any period. Each rank counts as one GPU.
+
+Hot spares do not count. Between two jobs, the ranks of the earlier one count. The time of a job whose run directory is
+missing is `unknown`. The steps gained are those that ran for the first time and were not abandoned, including skipped
+ones.
+"""
 
 from bisect import bisect_right
 from collections.abc import Sequence

@@ -219,7 +219,7 @@ class RestartModeEvent(LogEvent, tag="restart_mode", frozen=True):
 class LostWorkEvent(LogEvent, tag="lost_work", frozen=True, kw_only=True):
     """A fault, or the end of the previous attempt, has lost more finished steps than `perdure status` had stated.
 
-    Action: Look up the reason under [lost work](recovery.md#lost-work).
+    Action: The message gives the reason; see [lost work](recovery.md#lost-work).
     """
 
     lost_steps: int

@@ -12,6 +12,15 @@ Rules:
    a process cannot report a GPU on which it gets no context.
 4. A rank's broken GPU is the root cause of the round, and its link flap can be. Other findings only annotate the cause.
 5. `bad_ports.py` logs the ports that have failed, and decides whether ranks leave them.
+
+These are the effects of the findings. `moves/preventive_moves.py` decides those during training.
+- A lost GPU or NVLink, a failed row remapping, or a request for a reset: after a fault, the rank counts as dead, and
+  its node is excluded. During training the ranks move, and a fatal Xid during a stall ends the round.
+- A new uncorrectable ECC error: after a fault, the same. During training, the rank fails at once if there is a spare.
+- An earlier ECC error, a missing fabric registration, or a timeout: after a fault, a hot spare takes over if there is
+  one. During training, nothing moves.
+- A contained ECC error, a pending row remapping, or Slurm's DRAIN or FAIL: after a fault, other spares are preferred.
+  During training, the ranks move only with `preventive_moves=all`.
 """
 
 from msgspec.structs import replace

@@ -15,6 +15,9 @@ and ByteRobust then test the nodes in pairs, which takes two trials whatever the
    too few good nodes, mean an outage. In every case without a suspect, the job goes on as if there had been no test.
 6. A controller that takes over repeats the current trial, because only one end of a link may have got its order.
 
+The test misses a path that is bad only between other nodes or rails, or only under load. It also misses the `NCCL_*`
+variables that a script sets itself.
+
 `protocol/reports/pair_test.py` describes the steps of a trial.
 """
 
