@@ -8,24 +8,30 @@ These stay as the set-up leaves them:
 - Those that `history_facts` finds in the source, and one that guards the opening of a file or the like.
 - A list that the set-up fills with other items than in the saving job. It may be an option, or this rank's data.
 - A list whose entries the set-up has loaded into another list, as for `json.dump(earlier + losses, file)`.
-- A list that is as long as one that cannot be saved, unless a condition reads it. It may be that one's labels.
+- A variable that names a checkpoint file which is gone. A repeated step may try to delete that file again.
+- The *partners* of a list that does not come back. They have always been as long as it, so they may be its labels.
+  They do come back if a condition reads one of them and not that list, as early stopping does.
 """
 
-from collections import defaultdict
-from collections.abc import Callable, Mapping
+import os
+import re
+from collections import defaultdict, deque
+from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import suppress
 from copy import copy
-from os import environ
 from typing import Any, NamedTuple
 
+from numpy import ndarray
 from torch import Tensor
 from xxhash import xxh3_64_intdigest
 
+from ....checkpoint_io.format.names import named
 from ....checkpoint_io.state.clocks import is_timer_start
 from ....checkpoint_io.state.objects.nodes import MISSING, class_of, is_same
 from ....checkpoint_io.state.objects.slots import refill
 from ....protocol.host.credentials import secret_variables
 from ...rank.rescue.watching import versions
+from ..job_requests import report_warning
 from .history_copies import (
     ATOMS,
     CONTAINERS,
@@ -37,15 +43,23 @@ from .history_copies import (
     created,
     is_short,
     is_single,
+    items_in,
+    length_of,
     sample_of,
+    texts_in,
 )
 from .history_facts import WHOLE
 from .holdings import PassedState
-from .scope import LoopScope, Path
+from .scope import LoopScope, Path, label_of
 
 _WATCHED = 32
 """How many containers inside a value of the set-up each step compares."""
 _DEPTH = 3
+_MOST_BATCHES = 64
+"""Of how many new items of a list each step counts the rows."""
+_CHECKPOINT_NAME = re.compile(
+    r"\.(pt|pth|pth\.tar|ckpt|safetensors)$|checkpoint-\d+$|/\w*(step|epoch|iter|ckpt)[-_]?\d+$"
+)
 
 Histories = dict[Path, tuple[Any, ...]]
 """The fields of a `_Saved` for each variable."""
@@ -115,6 +129,32 @@ class _Built:
         self._tensors = []
 
 
+class _Course:
+    """Hashes of the lengths that a list has had, in items and in the rows of the batches that it holds."""
+
+    def __init__(self, value: object) -> None:
+        self.of_items = 0
+        self.of_rows = 0
+        self._length = 0
+        self._rows = 0
+        self.note(value)
+
+    def note(self, value: Any) -> None:
+        length = len(value) if class_of(value) in (list, deque) else 0
+        if length < self._length:
+            self._length = 0
+            self._rows = 0
+        if length > self._length:
+            start = max(self._length, length - _MOST_BATCHES)
+            self._rows += sum(map(_rows_in, items_in(value, start, length)))
+        self._length = length
+        self.of_items = hash((self.of_items, length))
+        self.of_rows = hash((self.of_rows, self._rows))
+
+    def follows(self, other: "_Course") -> bool:
+        return self._length > 0 and self.of_items in (other.of_items, other.of_rows)
+
+
 class OwnHistories:
     """Follows the histories from the loop's beginning.
 
@@ -133,7 +173,8 @@ class OwnHistories:
         lists = {path: values[path] for path in self._ids if class_of(values[path]) in MUTABLE}
         omitted = {id(value) for path, value in lists.items() if self._is_of_one_process(path, value)}
         self._built = {path: _Built(value, self._is_foreign) for path, value in lists.items() if not state.has(value)}
-        secrets = secret_variables(environ)
+        self._courses = {path: _Course(values[path]) for path in self._built if class_of(values[path]) not in DICTS}
+        secrets = secret_variables(os.environ)
         followed = (path for path in self._built if self._ids[path] not in omitted)
         self._copiers = {path: Copier(secrets, self._is_foreign) for path in followed}
         self.present: Histories = {}
@@ -160,12 +201,23 @@ class OwnHistories:
             is_alias = path not in self._ids and self._is_foreign(values[path])
             if path in self._copiers and not is_alias and not self._guards_resource(path, values):
                 self._read_variable(path, values[path], is_thorough=is_thorough)
-        unsaved_lengths = {len(values[path]) for path in changed if path not in self.present} - {0}
-        for path in list(self.present):
-            is_list = class_of(values[path]) not in DICTS
-            if is_list and len(values[path]) in unsaved_lengths and not self._scope.is_tested(path):
-                del self.present[path]
+        self._omit_partners(values, changed)
         return any(self._copiers[path].has_missed_change for path in self.present)
+
+    def _omit_partners(self, values: Mapping[Path, Any], changed: Collection[Path]) -> None:
+        for path, course in self._courses.items():
+            course.note(values.get(path))
+        courses = {path: self._courses[path] for path in changed if path in self._courses}
+        for unsaved in [path for path in courses if path not in self.present]:
+            partners = [path for path in courses if path in self.present and courses[path].follows(courses[unsaved])]
+            for path in self._starting_over_with(unsaved, partners):
+                del self.present[path]
+
+    def _starting_over_with(self, path: Path, partners: list[Path]) -> list[Path]:
+        """Return all or none of `partners`, because a script may need them to be equally long."""
+        if any(map(self._scope.is_tested, partners)) and not self._scope.is_tested(path):
+            return []
+        return partners
 
     def _guards_resource(self, path: Path, values: Mapping[Path, Any]) -> bool:
         guarded = (values[other] for other in self._scope.guarded_by(path, values))
@@ -209,13 +261,31 @@ class OwnHistories:
         values = self._scope.read()
         grown = (path for path, size in sizes.items() if path in self._built and self._built[path].size > size)
         reloaded = [values.get(path) for path in grown]
+        outdated = self._outdated(histories)
         for path, fields in histories.items():
             present = values.get(path)
-            if path not in self._copiers or class_of(present) not in MUTABLE:
+            if path not in self._copiers or path in outdated or class_of(present) not in MUTABLE:
                 continue
             value = self._restored(path, _Saved(*fields), present, self._built[path], reloaded)
             if value is not present:
                 self._scope.assign(path, value)
+
+    def _outdated(self, histories: Histories) -> set[Path]:
+        """Return the variables that name a deleted checkpoint, with their partners."""
+        lengths = {path: length_of(_Saved(*fields).contents) for path, fields in histories.items()}
+        outdated = set[Path]()
+        for path, fields in histories.items():
+            file = next(filter(_is_deleted_checkpoint, _added_texts(_Saved(*fields))), None)
+            if file is None:
+                continue
+            partners = [other for other, length in lengths.items() if other != path and 0 < length == lengths[path]]
+            paths = [path, *self._starting_over_with(path, partners)]
+            outdated.update(paths)
+            report_warning(
+                f"restore: {label_of(path)} names {file}, which does not exist, so this resume does not restore "
+                f"{named(list(map(label_of, paths)))}. To restore a variable in any case, pass it to the loop"
+            )
+        return outdated
 
     def _restored(self, path: Path, saved: _Saved, present: Any, built: _Built | None, reloaded: list[Any]) -> Any:
         """Return `present` with the saved contents, or else a new value."""
@@ -269,6 +339,28 @@ def _may_change(value: object) -> bool:
 
 def _has_entries(value: object) -> bool:
     return class_of(value) in DICTS and is_short(value)
+
+
+def _rows_in(item: Any) -> int:
+    if class_of(item) is ndarray or (class_of(item) is Tensor and not item.is_nested):
+        return item.shape[0] if item.ndim else 1
+    return 1
+
+
+def _added_texts(saved: _Saved) -> Iterator[str]:
+    """A list that the set-up has filled is left out, because it may name data in another directory."""
+    if saved.first is None:
+        yield from texts_in(saved.contents)
+    for key, fields in (saved.entries or {}).items():
+        if fields is not None:
+            yield str(key)
+            yield from _added_texts(_Saved(*fields))
+
+
+def _is_deleted_checkpoint(text: str) -> bool:
+    if not _CHECKPOINT_NAME.search(text):
+        return False
+    return os.path.isdir(os.path.dirname(text) or os.curdir) and not os.path.lexists(text)
 
 
 def _filled(present: Any, value: Any, *, may_fill: bool) -> Any:

@@ -9,7 +9,7 @@ The tensors of a chunk are joined on their device. Reading their values would ma
 import io
 import pickle
 from collections import Counter, OrderedDict, defaultdict, deque
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import chain, islice
 from operator import is_
 from pathlib import PosixPath
@@ -34,6 +34,8 @@ SHORT_DICT = 256
 _SHORT_LIST = 32
 _COMPARED = 1024
 """Each step compares all items of a container up to this length, and only a sample of a longer one."""
+_MOST_COMPARED = 16
+"""Of a variable's further long containers, each step compares only a sample."""
 _SAMPLED = 8
 _MOST_CONTAINERS = 1024
 _MOST_DEPTH = 6
@@ -88,11 +90,11 @@ def items_in(container: Any, start: int, stop: int) -> list[Any]:
     return list(chain.from_iterable(found)) if is_dict else found
 
 
-def sample_of(container: Any, length: int) -> list[Any]:
-    """Return some of the first `length` items, or all if they are few."""
-    if length <= _COMPARED and class_of(container) in DICTS:
+def sample_of(container: Any, length: int, compared: int = _COMPARED) -> list[Any]:
+    """Return some of the first `length` items, or all if they are at most `compared`."""
+    if length <= compared and class_of(container) in DICTS:
         return [*islice(container, length), *islice(container.values(), length)]
-    if length <= _COMPARED:
+    if length <= compared:
         return items_in(container, 0, length)
     return items_in(container, 0, _SAMPLED) + items_in(container, length - _SAMPLED, length)
 
@@ -113,6 +115,7 @@ class Copier:
         self._long: dict[int, _LongContainer] = {}
         self._earlier: dict[int, _LongContainer] = {}
         self._containers = 0
+        self._bytes = 0
         self._rewritten_bytes = 0
         self._is_thorough = False
         self.has_missed_change = False
@@ -123,6 +126,7 @@ class Copier:
         self._earlier = self._long
         self._long = {}
         self._containers = 0
+        self._bytes = 0
         self._rewritten_bytes = max(0, self._rewritten_bytes - _STEP_BYTES)
         self._is_thorough = is_thorough
         self.has_missed_change = False
@@ -173,14 +177,16 @@ class Copier:
             self.has_missed_change = True
             long = None
         if long is None or not long.has_same_sample():
-            long = _LongContainer(container, self._secrets)
+            compared = _COMPARED if len(self._long) < _MOST_COMPARED else 0
+            long = _LongContainer(container, self._secrets, compared)
             long.extend_to(length)
             self._rewritten_bytes += long.nbytes * bool(self._earlier and not self._is_thorough)
             if self._rewritten_bytes > max(_MOST_REWRITES * long.nbytes, _BACKUP_BYTES):
                 raise NotPlain("is long, and changes too often at other places than its end")
         self._long[id(container)] = long
         long.extend_to(length)
-        if sum(each.nbytes for each in self._long.values()) > _BACKUP_BYTES:
+        self._bytes += long.nbytes
+        if self._bytes > _BACKUP_BYTES:
             long.keep_out_of_backups()
         return long
 
@@ -200,8 +206,9 @@ def _option_of(container: Any) -> int | str | None:
 class _LongContainer:
     """The chunks with the first items of a container."""
 
-    def __init__(self, container: Any, secrets: dict[str, str]) -> None:
+    def __init__(self, container: Any, secrets: dict[str, str], compared: int) -> None:
         self._container = container
+        self._compared = compared
         self._secrets = secrets
         self._length = 0
         self._sample: list[Any] = []
@@ -209,9 +216,13 @@ class _LongContainer:
         self.nbytes = 0
 
     def has_same_sample(self) -> bool:
-        return len(self._container) > self._length and are_same(self._sample, sample_of(self._container, self._length))
+        if len(self._container) <= self._length:
+            return False
+        return are_same(self._sample, sample_of(self._container, self._length, self._compared))
 
     def extend_to(self, length: int) -> None:
+        if length == self._length:
+            return
         while self._length < length:
             stop = min(length, self._length + _SLICE)
             start = self._length
@@ -224,7 +235,7 @@ class _LongContainer:
             self._length = stop
             if self.nbytes > _MOST_BYTES:
                 raise NotPlain("is too large")
-        self._sample = sample_of(self._container, length)
+        self._sample = sample_of(self._container, length, self._compared)
 
     def _chunk(self, start: int, stop: int) -> _Chunk:
         file = io.BytesIO()
@@ -327,6 +338,24 @@ def created(stored: Stored, place: Callable[[Tensor], Tensor]) -> Any:
         items += _Unpickler(_as_bytes(data), list(map(place, tensors))).load()
     items += (created(item, place) for item in last_items)
     return _container(_KINDS[name], option, items)
+
+
+def length_of(stored: Stored) -> int:
+    """Return the length of a stored list or deque, and 0 for any other value."""
+    if class_of(stored) is not tuple or _KINDS[stored[0]] in DICTS:
+        return 0
+    _, _, chunks, last_items = stored
+    return sum(length for length, _, _ in chunks) + len(last_items)
+
+
+def texts_in(stored: Stored) -> Iterator[str]:
+    """Yield the strings and paths outside of chunks. Of a dict, yield only the keys."""
+    if class_of(stored) in (str, PosixPath):
+        yield str(stored)
+    elif class_of(stored) is tuple:
+        name, _, _, items = stored
+        for item in items[::2] if _KINDS[name] in DICTS else items:
+            yield from texts_in(item)
 
 
 def _container(kind: Any, option: Any, items: list[Any]) -> Any:

@@ -29,7 +29,7 @@ class HistoryFacts(NamedTuple):
 
     of_one_process: the variables that start over.
     timed_keys: for each variable, the keys under which a condition finds times in it.
-    tested: the variables whose contents a condition reads.
+    tested: the variables whose contents a condition reads, also through other variables.
     """
 
     of_one_process: list[str]
@@ -54,7 +54,8 @@ def history_facts(tree: ast.Module, line: int) -> HistoryFacts:
     of_one_process = deleted | _read_by(list(_arguments_for(deleted, scopes, code)))
     of_one_process |= _used_by_data(scopes, own, line)
     of_one_process |= _appended_at_exit(code, line) - tested
-    return HistoryFacts(names_of(of_one_process, own), timed_keys, names_of(tested, own))
+    behind_conditions = _read_by(_with_origins(conditions, code))
+    return HistoryFacts(names_of(of_one_process, own), timed_keys, names_of(behind_conditions, own))
 
 
 def _read_by(code: _Code) -> set[Key]:

@@ -160,6 +160,30 @@ def test_a_list_of_files_to_delete_starts_over(tmp_path):
     assert resumed(train) == [tmp_path / "4"]
 
 
+@pytest.mark.parametrize("name", ["model_{}.pt", "checkpoint-{}", "step_{}"])
+def test_a_list_of_files_that_other_code_deletes_comes_back_only_while_they_exist(tmp_path, name):
+    delete = os.remove  # the source does not show this deletion
+
+    def train(round):
+        kept, ranked, by_file, losses = [], [], {}, []
+        for step, _ in round.steps(5):
+            file = tmp_path / name.format(step)
+            file.touch()
+            losses.append(step)
+            kept.append(str(file))
+            ranked.append(-step)
+            by_file[file] = step
+            if len(kept) > 2:
+                delete(kept.pop(0))
+                del ranked[0], by_file[min(by_file)]
+        return len(kept), len(ranked), len(by_file), len(losses)
+
+    first = Run(train)
+    assert Run(train, first.saved, 4).result == (1, 1, 1, 5)
+    (tmp_path / name.format(3)).touch()
+    assert Run(train, first.saved, 4).result == first.result
+
+
 def test_a_list_that_each_process_appends_to_a_file_starts_over(tmp_path):
     def train(round):
         rows = []
@@ -209,6 +233,52 @@ def test_a_list_starts_over_with_what_cannot_be_saved(tmp_path):
     assert resumed(train) == (2, [3, 4])
 
 
+@pytest.mark.parametrize("add", [list.append, list.extend])
+def test_labels_start_over_with_their_scores_although_a_condition_reads_them(add):
+    def train(round):
+        scores, labels, best = [], [], 0
+        for step, _ in round.steps(4):
+            add(scores, np.ones((step + 1, 3)))
+            labels += [0] * (step + 1)
+            predicted = np.vstack(scores).argmax(1)
+            accuracy = np.equal(predicted, labels).mean()
+            if accuracy > best:
+                best = accuracy
+        return len(labels)
+
+    assert resumed(train) == 9
+
+
+def test_equally_long_lists_come_back_together_if_a_condition_reads_one():
+    def train(round):
+        images, train_losses, val_losses = [], [], []
+        for step, _ in round.steps(4):
+            images.append(torch.zeros(7))
+            train_losses.append(step)
+            val_losses.append(-step)
+            if val_losses[-1] > min(val_losses):
+                break
+        return train_losses, val_losses
+
+    assert_every_resume_is_exact(train)
+
+
+def test_a_list_comes_back_that_is_only_by_chance_as_long_as_an_unsaved_one():
+    """Otherwise, a rank with such images would call the collective of a full window in another step than the others."""
+
+    def train(round):
+        images, window, sums = [], [], 0
+        for step, _ in round.steps(9):
+            window.append(step)
+            if len(window) == 3:
+                sums += sum(window)
+                window.clear()
+                images.append(torch.zeros(7))
+        return sums
+
+    assert_every_resume_is_exact(train)
+
+
 def test_a_secret_is_not_saved(monkeypatch):
     def train(round):
         short, long = [], []
@@ -254,6 +324,15 @@ def test_a_step_pickles_only_the_end_of_a_long_list(monkeypatch):
     assert sum(lengths) < 100 * 50
     assert sum(len(data) for _, data, _ in stored[2] if isinstance(data, bytes)) < 1 << 20
     assert created(stored, torch.clone) == losses
+
+
+def test_a_step_compares_only_the_ends_of_many_long_lists(monkeypatch):
+    copier, lengths = Copier({}, lambda _: False), []
+    norms = {layer: [0.5] * 1000 for layer in range(200)}
+    copied(copier, norms)
+    monkeypatch.setattr(history_copies, "are_same", lambda sample, _: lengths.append(len(sample)) is None)
+    copied(copier, norms)
+    assert sum(lengths) < 20_000
 
 
 def test_a_change_inside_a_long_list_prevents_a_rescue_and_reaches_the_next_checkpoint():
