@@ -9,13 +9,13 @@ These stay as the set-up leaves them:
 - A list that the set-up fills with other items than in the saving job. It may be an option, or this rank's data.
 - A list whose entries the set-up has loaded into another list, as for `json.dump(earlier + losses, file)`.
 - A variable that names a checkpoint file which is gone. A repeated step may try to delete that file again.
-- The *partners* of a list that does not come back. They have always been as long as it, so they may be its labels.
+- The *partners* of a list that does not come back. They grow in the same code and at the same pace, as labels do.
   They do come back if a condition reads one of them and not that list, as early stopping does.
 """
 
 import os
 import re
-from collections import defaultdict, deque
+from collections import defaultdict
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import suppress
 from copy import copy
@@ -29,8 +29,10 @@ from ....checkpoint_io.format.names import named
 from ....checkpoint_io.state.clocks import is_timer_start
 from ....checkpoint_io.state.objects.nodes import MISSING, class_of, is_same
 from ....checkpoint_io.state.objects.slots import refill
+from ....checkpoint_io.state.options import override
 from ....protocol.host.credentials import secret_variables
 from ...rank.rescue.watching import versions
+from ..data.resizing import is_later_job, log_once
 from ..job_requests import report_warning
 from .history_copies import (
     ATOMS,
@@ -69,7 +71,7 @@ class _Saved(NamedTuple):
     """A variable, or an entry of a dict. It has either `contents` or `entries`.
 
     is_in_place: the value is that of the set-up, to which others may refer.
-    first: a hash of the items after the set-up, or None if there were none.
+    first: a hash of the number or the items after the set-up, or None if there were none.
     entries: the fields of a `_Saved` for each changed entry of a short dict, or None for a removed one.
     """
 
@@ -99,6 +101,8 @@ class _Built:
         if self.size:
             atoms = [item for _, _, sample in self._samples for item in sample if class_of(item) in ATOMS]
             self.first = xxh3_64_intdigest(ascii(atoms).encode(), self.size)
+        elif class_of(value) in (int, float):
+            self.first = xxh3_64_intdigest(ascii(value).encode())
 
     def _watch(self, value: Any, is_foreign: Callable[[object], bool]) -> None:
         found = [value]
@@ -140,7 +144,7 @@ class _Course:
         self.note(value)
 
     def note(self, value: Any) -> None:
-        length = len(value) if class_of(value) in (list, deque) else 0
+        length = len(value) if class_of(value) in MUTABLE else 0
         if length < self._length:
             self._length = 0
             self._rows = 0
@@ -173,7 +177,7 @@ class OwnHistories:
         lists = {path: values[path] for path in self._ids if class_of(values[path]) in MUTABLE}
         omitted = {id(value) for path, value in lists.items() if self._is_of_one_process(path, value)}
         self._built = {path: _Built(value, self._is_foreign) for path, value in lists.items() if not state.has(value)}
-        self._courses = {path: _Course(values[path]) for path in self._built if class_of(values[path]) not in DICTS}
+        self._courses = {path: _Course(values[path]) for path in self._built}
         secrets = secret_variables(os.environ)
         followed = (path for path in self._built if self._ids[path] not in omitted)
         self._copiers = {path: Copier(secrets, self._is_foreign) for path in followed}
@@ -205,16 +209,21 @@ class OwnHistories:
         return any(self._copiers[path].has_missed_change for path in self.present)
 
     def _omit_partners(self, values: Mapping[Path, Any], changed: Collection[Path]) -> None:
-        for path, course in self._courses.items():
+        courses = self._courses
+        for path, course in courses.items():
             course.note(values.get(path))
-        courses = {path: self._courses[path] for path in changed if path in self._courses}
-        for unsaved in [path for path in courses if path not in self.present]:
-            partners = [path for path in courses if path in self.present and courses[path].follows(courses[unsaved])]
-            for path in self._starting_over_with(unsaved, partners):
+        lists = [path for path in changed if class_of(values[path]) not in DICTS]
+        for unsaved in [path for path in changed if path not in self.present]:
+            alike = [path for path in lists if path in self.present and courses[path].follows(courses[unsaved])]
+            for path in self._starting_over_with(unsaved, alike):
                 del self.present[path]
 
-    def _starting_over_with(self, path: Path, partners: list[Path]) -> list[Path]:
-        """Return all or none of `partners`, because a script may need them to be equally long."""
+    def _starting_over_with(self, path: Path, equally_long: list[Path]) -> list[Path]:
+        """Return all or none of the partners among `equally_long`, because a script may need equal lengths.
+
+        A list that only rank 0 fills is no partner of one that all ranks fill, which may decide their collectives.
+        """
+        partners = [other for other in equally_long if self._scope.are_filled_together(path, other)]
         if any(map(self._scope.is_tested, partners)) and not self._scope.is_tested(path):
             return []
         return partners
@@ -278,8 +287,8 @@ class OwnHistories:
             file = next(filter(_is_deleted_checkpoint, _added_texts(_Saved(*fields))), None)
             if file is None:
                 continue
-            partners = [other for other, length in lengths.items() if other != path and 0 < length == lengths[path]]
-            paths = [path, *self._starting_over_with(path, partners)]
+            alike = [other for other, length in lengths.items() if other != path and 0 < length == lengths[path]]
+            paths = [path, *self._starting_over_with(path, alike)]
             outdated.update(paths)
             report_warning(
                 f"restore: {label_of(path)} names {file}, which does not exist, so this resume does not restore "
@@ -325,7 +334,12 @@ class OwnHistories:
             if class_of(value) is defaultdict and value.default_factory and is_container:
                 value[key]
             others = [other.get(key) for other in reloaded if class_of(other) in DICTS]
+            is_number = class_of(value.get(key)) in (int, float) and class_of(saved.contents) in (int, float)
+            is_new_option = is_number and key in inner and saved.first not in (None, inner[key].first)
             entry = self._restored(path, saved, value.get(key, MISSING), inner.get(key), others)
+            if is_new_option and entry != value[key] and is_later_job():
+                phrase = override(label_of((*path, key)), value[key], entry)
+                log_once(f"restore: {phrase}; to apply a new value, assign it at the top of the loop's body", "warning")
             if entry is not MISSING:
                 value[key] = entry
 

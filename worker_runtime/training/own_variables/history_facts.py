@@ -30,11 +30,13 @@ class HistoryFacts(NamedTuple):
     of_one_process: the variables that start over.
     timed_keys: for each variable, the keys under which a condition finds times in it.
     tested: the variables whose contents a condition reads, also through other variables.
+    filled_together: the variables that one block adds to, or that one call takes. A rank fills all of them or none.
     """
 
     of_one_process: list[str]
     timed_keys: dict[str, list[str]]
     tested: list[str]
+    filled_together: list[list[str]]
 
 
 def history_facts(tree: ast.Module, line: int) -> HistoryFacts:
@@ -55,7 +57,35 @@ def history_facts(tree: ast.Module, line: int) -> HistoryFacts:
     of_one_process |= _used_by_data(scopes, own, line)
     of_one_process |= _appended_at_exit(code, line) - tested
     behind_conditions = _read_by(_with_origins(conditions, code))
-    return HistoryFacts(names_of(of_one_process, own), timed_keys, names_of(behind_conditions, own))
+    groups = [names_of(group, own) for group in _filled_together(scopes, code) if len(group) > 1]
+    return HistoryFacts(names_of(of_one_process, own), timed_keys, names_of(behind_conditions, own), groups)
+
+
+def _filled_together(scopes: Sequence[Scope], code: _Code) -> Iterator[set[Key]]:
+    yield from (_filled_by(scope.node.body, scope) for scope in scopes if isinstance(scope.node, Function))
+    for node, scope in code:
+        if isinstance(node, ast.Call):
+            arguments = (*node.args, *(keyword.value for keyword in node.keywords))
+            yield _read_by([(each, scope) for each in arguments if isinstance(each, ast.Name | ast.Attribute)])
+        if isinstance(node, ast.For | ast.While | ast.If | ast.Try):
+            yield _filled_by(node.body, scope)
+            yield _filled_by(node.orelse, scope)
+
+
+def _filled_by(block: list[ast.stmt], scope: Scope) -> set[Key]:
+    places: _Code = []
+    pending = list(block)
+    while pending:
+        match pending.pop():
+            case ast.Expr(value=ast.Call(func=ast.Attribute(value=place, attr="append" | "extend"))):
+                places.append((place, scope))
+            case ast.With(body=body):
+                pending += body
+            case ast.AugAssign(target=place) | ast.Assign(targets=[ast.Subscript(value=place)]):
+                places.append((place, scope))
+            case _:
+                pass
+    return _read_by(places)
 
 
 def _read_by(code: _Code) -> set[Key]:

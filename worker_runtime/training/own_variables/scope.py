@@ -135,6 +135,10 @@ class LoopScope:
     def is_tested(self, path: Path) -> bool:
         return _name_in_source(path) in self._histories.tested
 
+    def are_filled_together(self, first: Path, second: Path) -> bool:
+        names = {_name_in_source(first), _name_in_source(second)}
+        return any(names.issubset(group) for group in self._histories.filled_together)
+
     def guarded_by(self, guard: Path, paths: Collection[Path]) -> list[Path]:
         """Return those of `paths` whose assignment `guard` decides in the source."""
         name = _name_in_source(guard)
@@ -199,7 +203,7 @@ def _history_facts_of(frame: FrameType | None) -> HistoryFacts:
     if frame is not None:
         with SourceCache("histories", history_facts, HistoryFacts) as cache:
             facts = cache.get(source_of_frame(frame), frame.f_lineno)
-    return facts or HistoryFacts([], {}, [])
+    return facts or HistoryFacts([], {}, [], [])
 
 
 def _set_by_signal_handlers() -> Iterator[str]:

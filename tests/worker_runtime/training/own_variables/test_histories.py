@@ -12,9 +12,10 @@ import numpy as np
 import pytest
 import torch
 
-from perdure.worker_runtime.training.own_variables import history_copies
+from perdure.worker_runtime.training.own_variables import histories, history_copies
 from perdure.worker_runtime.training.own_variables.history_copies import Copier, NotPlain, created
 
+from ....mentions import Mentions
 from ..loop.runs import Run, build, update, weights
 from .test_objects import assert_every_resume_is_exact
 
@@ -233,12 +234,12 @@ def test_a_list_starts_over_with_what_cannot_be_saved(tmp_path):
     assert resumed(train) == (2, [3, 4])
 
 
-@pytest.mark.parametrize("add", [list.append, list.extend])
-def test_labels_start_over_with_their_scores_although_a_condition_reads_them(add):
+@pytest.mark.parametrize("as_items", [list, lambda batch: [batch]])
+def test_labels_start_over_with_their_scores_although_a_condition_reads_them(as_items):
     def train(round):
         scores, labels, best = [], [], 0
         for step, _ in round.steps(4):
-            add(scores, np.ones((step + 1, 3)))
+            scores.extend(as_items(np.ones((step + 1, 3))))
             labels += [0] * (step + 1)
             predicted = np.vstack(scores).argmax(1)
             accuracy = np.equal(predicted, labels).mean()
@@ -263,20 +264,38 @@ def test_equally_long_lists_come_back_together_if_a_condition_reads_one():
     assert_every_resume_is_exact(train)
 
 
-def test_a_list_comes_back_that_is_only_by_chance_as_long_as_an_unsaved_one():
-    """Otherwise, a rank with such images would call the collective of a full window in another step than the others."""
+def test_a_list_of_all_ranks_does_not_start_over_with_those_of_rank_0(tmp_path):
+    """Rank 0 would call the collective of a full window in another step than the others."""
 
     def train(round):
-        images, window, sums = [], [], 0
-        for step, _ in round.steps(9):
+        images, files, window, sums = [], [], [], 0
+        for step, _ in round.steps(7):
             window.append(step)
+            if round.rank == 0:
+                images.append(torch.zeros(7))
+                files.append(tmp_path / f"deleted_{step}.pt")
             if len(window) == 3:
                 sums += sum(window)
                 window.clear()
-                images.append(torch.zeros(7))
+                images.clear()
         return sums
 
     assert_every_resume_is_exact(train)
+
+
+def test_a_later_job_is_told_that_the_checkpoint_overrides_its_option_in_a_dict(monkeypatch):
+    def train(round, rate=1.0):
+        config = {"rate": rate, "seen": 0}
+        for _ in round.steps(3):
+            config["rate"] /= 2
+            config["seen"] += 1
+
+    lines = []
+    monkeypatch.setattr(histories, "log_once", lambda text, _: lines.append(text))
+    saved = Run(train).saved
+    Run(train, saved, 2)
+    Run(lambda round: train(round, 8.0), saved, 2)
+    assert lines == [Mentions("config.rate", "0.25", "8.0")]
 
 
 def test_a_secret_is_not_saved(monkeypatch):
