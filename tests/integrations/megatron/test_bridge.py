@@ -300,6 +300,8 @@ def test_an_edit_that_one_stage_reads_costs_none_of_bridges_checkpoints(pretrain
     given = options("pp", ["edit:1:4", "kill_in_save:0:4"], train={"train_iters": 6}, checkpoint=checkpoint)
     job = pretrain(given, inexact_data=setting)
     assert job.wait_end(DEADLINE_S) == code, job.output()[-6000:]
-    assert sorted(int(path.name[5:]) for path in job.home.glob("checkpoints/iter_???????")) == steps
+    # Rank 0 may create the directory of step 4 before the refusal ends it. It cannot finish that save alone.
+    finished = job.home.glob("checkpoints/iter_???????/.metadata")
+    assert sorted(int(path.parent.name[5:]) for path in finished) == steps
     assert tracked_step(job) == steps[-1]
     assert "scale.txt" in logged(job, "resume_check")[-1]
