@@ -5,6 +5,7 @@ faults: also `kill_in_loader_save`, which strikes while Bridge waits for the loa
 """
 
 import dataclasses
+import faulthandler
 import json
 import os
 import signal
@@ -100,6 +101,7 @@ def report_states(corrects):
 
 if __name__ == "__main__":
     if GIVEN.get("reports_states"):
+        faulthandler.dump_traceback_later(200)  # Energon waits for its workers without a deadline
         report_states(corrects=False)
         report_states(corrects=True)
     else:
