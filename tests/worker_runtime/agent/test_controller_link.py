@@ -2,13 +2,13 @@
 
 import os
 import socket
-import time
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Any
 from unittest.mock import Mock
 
 import msgspec
+import psutil
 import pytest
 import trio
 
@@ -295,6 +295,12 @@ def test_a_job_that_ends_while_an_agent_looks_for_its_controller(tmp_path: Path)
     run(test)
 
 
+def date_before_this_process(path):
+    """A fixed age would not do, because a worker of pytest may have run for hours."""
+    earlier = psutil.Process().create_time() - 3600
+    os.utime(path, (earlier, earlier))
+
+
 @pytest.mark.parametrize(("environ", "leaves"), [({}, True), (RESTARTED, False)])
 def test_an_agent_that_comes_after_the_end_of_its_job_waits_a_moment_for_another_attempt(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, environ: dict[str, str], leaves: bool
@@ -305,8 +311,7 @@ def test_an_agent_that_comes_after_the_end_of_its_job_waits_a_moment_for_another
     publish(tmp_path, 1, NOBODY, create_keys(tmp_path / "keys.json"), 1)
     directory = RunDirectory(tmp_path)
     directory.write_exit_status(3, "out of luck")
-    an_hour_ago = time.time() - 3600
-    os.utime(directory.verdict, (an_hour_ago, an_hour_ago))
+    date_before_this_process(directory.verdict)
 
     async def test(nursery: trio.Nursery) -> None:
         recorder = Recorder()
@@ -327,8 +332,7 @@ def test_an_agent_that_comes_after_the_end_of_its_job_waits_a_moment_for_another
 def test_an_exit_status_counts_only_if_it_is_newer_than_the_agent(tmp_path: Path) -> None:
     directory = RunDirectory(tmp_path)
     directory.write_exit_status(3, "before the agent started")
-    an_hour_ago = time.time() - 3600
-    os.utime(directory.verdict, (an_hour_ago, an_hour_ago))
+    date_before_this_process(directory.verdict)
     ending = JobEndWatch(tmp_path)
     assert ending.poll() is None
     directory.write_exit_status(4, "after it had looked")
