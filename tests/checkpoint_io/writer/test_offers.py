@@ -101,24 +101,41 @@ def test_a_reader_waits_for_as_long_as_the_hashing_advances(monkeypatch, advance
             writer.join()
 
 
-def test_the_writer_of_a_dying_rank_takes_its_last_requests_and_serves_them_until_the_agent_hangs_up(tmp_path):
-    (agent, end), reports = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET), []
-    checkpointer = Checkpointer(CheckpointSettings(node="n", save=str(tmp_path)), reports.append, print, end.fileno())
+def test_the_writer_of_a_dying_rank_takes_its_last_requests(tmp_path):
+    agent, end = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+    checkpointer = Checkpointer(CheckpointSettings(node="n", save=str(tmp_path)), print, print, end.fileno())
     with agent, end, closing(checkpointer):
         checkpointer.begin(RoundContext(rank=0, world_size=1, attempt_id=1, round=0))
         checkpointer.restore({"w": torch.ones(9)})
         assert checkpointer.save(1, {"w": torch.ones(9)}).wait(DEADLINE_S)
         writer = checkpointer.saver.pipeline.writer._children[-1].pid
+        with stopped(writer):
+            saving = checkpointer.save(2, {"w": torch.ones(9)})
+            checkpointer.report_pending()
+            os.kill(writer, RANK_IS_DYING)
+        assert saving.wait(DEADLINE_S)
+        assert saving.failures == {}
+
+
+def test_the_writer_of_a_dying_rank_serves_a_pending_shard_until_the_agent_hangs_up(tmp_path):
+    (agent, end), reports = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET), []
+    checkpointer = Checkpointer(CheckpointSettings(node="n", save=str(tmp_path)), reports.append, print, end.fileno())
+    with agent, end, closing(checkpointer):
+        checkpointer.begin(RoundContext(rank=0, world_size=2, attempt_id=1, round=0))
+        checkpointer.restore({"w": torch.ones(1 << 16)})
+        # A shard that is written before the rank dies is read from its files, so the write must wait for the signal.
+        checkpointer.saver.pipeline.writer.assign = lambda *_: None
+        saving = checkpointer.save(1, {"w": torch.ones(1 << 16)})
+        checkpointer.report_pending()
+        staged = reports[-1].staged
+        request(staged.address, saving.save)
+        writer = checkpointer.saver.pipeline.writer._children[-1].pid
         with os.fdopen(pidfd_open(writer)) as pidfd:
-            with stopped(writer):
-                saving = checkpointer.save(2, {"w": torch.ones(9)})
-                checkpointer.report_pending()
-                staged = reports[-1].staged
-                os.kill(writer, RANK_IS_DYING)
+            os.kill(writer, RANK_IS_DYING)
             assert saving.wait(DEADLINE_S)
             assert saving.failures == {}
             _, (buffer, _) = request(staged.address, saving.save)
-            assert torch.ones(9).numpy().tobytes() in buffer.read()[: staged.nbytes]
+            assert torch.ones(1 << 16).numpy().tobytes() in buffer.read()[: staged.nbytes]
             agent.close()
             assert has_ended(pidfd.fileno(), DEADLINE_S)
 

@@ -3,6 +3,7 @@
 import ctypes
 import os
 import secrets
+import signal
 import sys
 import time
 from collections.abc import Awaitable, Callable, Iterator
@@ -24,7 +25,10 @@ def subreaper() -> Iterator[None]:
     """Be a subreaper only during these tests, because other tests do not reap orphans."""
     end_templates()
     become_subreaper()
+    # The reaper restores this handler. Python reports an error if a late signal finds no handler of its own.
+    earlier = signal.signal(signal.SIGCHLD, lambda *_: None)
     yield
+    signal.signal(signal.SIGCHLD, earlier)
     ctypes.CDLL(None).prctl(PR_SET_CHILD_SUBREAPER, ctypes.c_ulong(0), 0, 0, 0)
 
 
