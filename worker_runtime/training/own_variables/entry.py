@@ -1,15 +1,15 @@
 """The loop's own variables as entries of its state: one record, and one further entry for each saved object."""
 
+from collections import deque
 from collections.abc import Collection, Mapping
 from functools import partial
-from types import BuiltinFunctionType, FunctionType, ModuleType
 from typing import Any, NamedTuple
 
 from ....checkpoint_io.format.names import named
 from ....checkpoint_io.state.clocks import is_timer_start
 from ....checkpoint_io.state.kinds import LateState
 from ....checkpoint_io.state.objects.graph import Graph
-from ....checkpoint_io.state.objects.nodes import MISSING, is_a, is_leaf
+from ....checkpoint_io.state.objects.nodes import MISSING, class_of
 from ....checkpoint_io.state.options import listed
 from ....protocol.formats import require_format
 from ....protocol.optional.switches import STATE_SEARCH
@@ -23,7 +23,7 @@ from ..state.doubts import refuse_lost_change
 from ..state.variable_records import Received
 from .generators import OwnGenerators, States
 from .histories import Histories, OwnHistories
-from .holdings import PassedState, bytes_in, is_data, members_of
+from .holdings import PassedState, bytes_in, is_data, is_inert, members_of
 from .numbers import OwnNumbers, Stored
 from .objects import Listing, Look, OwnObjects, entry_name
 from .scope import LoopScope, Path, label_of
@@ -74,7 +74,7 @@ class OwnVariables(LateState):
         self._objects = OwnObjects(self._scope, values, state, self.numbers)
         self._generators = OwnGenerators(values, state)
         self._histories = OwnHistories(self._scope, values, state)
-        self._untouched = {path: value for path, value in values.items() if _is_inert(value) and path not in changed}
+        self._untouched = {path: value for path, value in values.items() if is_inert(value) and path not in changed}
         """Most variables are options or imports. One comparison is enough for those."""
         self._boundaries = 0
         self._is_ahead_of_snapshot = False
@@ -139,9 +139,9 @@ class OwnVariables(LateState):
         values = {path: value for path, value in values.items() if untouched.get(path, MISSING) is not value}
         for path in untouched.keys() & values.keys():
             del untouched[path]
+        has_missed_change = self._histories.read(values, is_thorough=is_kept)
         self.numbers.read(values, partial(self._is_saved_number, values))
         self._generators.read(values)
-        has_missed_change = self._histories.read(values, is_thorough=is_kept)
         has_changed = self._objects.look(values, look, self._histories.present)
         if has_changed:  # the numbers of its holder count from now on
             self.numbers.read(values, partial(self._is_saved_number, values))
@@ -165,7 +165,9 @@ class OwnVariables(LateState):
             self._timers.add(holder)
         if holder in self._timers:
             return False
-        return all(_is_inert(member) or self.numbers.is_number(member) for member in members)
+        if holder in self._histories.recorders:
+            members = [member for member in members if class_of(member) not in (list, deque)]
+        return all(is_inert(member) or self.numbers.is_number(member) for member in members)
 
     def _is_key_of_unsaved_cache(self, key: Path, values: Mapping[Path, Any]) -> bool:
         """Return whether `key` must start over, so that the script opens a file or loads a large shard again."""
@@ -277,10 +279,6 @@ class OwnVariables(LateState):
     def _refuse(self, failures: Mapping[Path, str]) -> None:
         for path, why in failures.items():
             refuse_lost_change(LostChange(_describe_loss(path, why), "Resume from an earlier step", is_lasting=True))
-
-
-def _is_inert(value: object) -> bool:
-    return is_leaf(value) or is_a(value, ModuleType | FunctionType | BuiltinFunctionType | type)
 
 
 def _read_record() -> _Record:

@@ -11,11 +11,14 @@ These stay as the set-up leaves them:
 - A variable that names a checkpoint file which is gone. A repeated step may try to delete that file again.
 - The *partners* of a list that does not come back. They grow in the same code and at the same pace, as labels do.
   They do come back if a condition reads one of them and not that list, as early stopping does.
+
+A *recorder* is a helper object that the set-up leaves with only options, numbers and empty lists, like an early
+stopper. Its class may be in another file, so its lists come back only if all of them hold numbers.
 """
 
 import os
 import re
-from collections import defaultdict
+from collections import defaultdict, deque
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import suppress
 from copy import copy
@@ -43,20 +46,24 @@ from .history_copies import (
     NotPlain,
     are_same,
     created,
+    is_number,
     is_short,
-    is_single,
+    is_small_array,
+    is_small_tensor,
     items_in,
     length_of,
     sample_of,
     texts_in,
 )
 from .history_facts import WHOLE
-from .holdings import PassedState
+from .holdings import PassedState, is_inert, is_plain_object, members_of
 from .scope import LoopScope, Path, label_of
 
 _WATCHED = 32
 """How many containers inside a value of the set-up each step compares."""
 _DEPTH = 3
+_CHECKED = 16
+"""Of a recorder's longer list, each step checks only both ends."""
 _MOST_BATCHES = 64
 """Of how many new items of a list each step counts the rows."""
 _CHECKPOINT_NAME = re.compile(
@@ -90,6 +97,7 @@ class _Built:
         self._value = value
         self._samples: list[tuple[Any, int, list[Any]]] = []
         self._tensors: list[Tensor] = []
+        self._arrays: list[tuple[Any, bytes]] = []
         self.entries: dict[Any, _Built] | None = None
         if depth == 0 or not is_foreign(value):
             self._watch(value, is_foreign)
@@ -107,13 +115,21 @@ class _Built:
     def _watch(self, value: Any, is_foreign: Callable[[object], bool]) -> None:
         found = [value]
         for each in found:
-            if is_single(each):
+            if is_small_tensor(each):
                 self._tensors.append(each)
+            elif is_small_array(each):
+                self._arrays.append((each, each.tobytes()))
             elif class_of(each) in CONTAINERS and len(self._samples) < _WATCHED:
                 sample = sample_of(each, len(each))
                 self._samples.append((each, len(each), sample))
                 if is_short(each):
                     found += (item for item in sample if not is_foreign(item))
+
+    def vectors(self) -> Iterator[Tensor]:
+        """Yield the watched tensors that have several elements."""
+        yield from (tensor for tensor in self._tensors if not is_number(tensor))
+        for entry in (self.entries or {}).values():
+            yield from entry.vectors()
 
     def differs_from(self, value: object) -> bool:
         if not self.has_changed and not (is_same(self._value, value) and self._is_untouched()):
@@ -124,6 +140,8 @@ class _Built:
         for container, length, sample in self._samples:
             if len(container) != length or not are_same(sample, sample_of(container, length)):
                 return False
+        if any(array.tobytes() != contents for array, contents in self._arrays):
+            return False
         return not self._tensors or versions(self._tensors) == self._versions
 
     def note_change(self) -> None:
@@ -131,6 +149,7 @@ class _Built:
         self._value = None
         self._samples = []
         self._tensors = []
+        self._arrays = []
 
 
 class _Course:
@@ -158,25 +177,34 @@ class _Course:
     def follows(self, other: "_Course") -> bool:
         return self._length > 0 and self.of_items in (other.of_items, other.of_rows)
 
+    def has_number_for_each_item_of(self, other: "_Course") -> bool:
+        """This is false for the labels of batches."""
+        return self.of_items == self.of_rows == other.of_items
+
 
 class OwnHistories:
     """Follows the histories from the loop's beginning.
 
     Attributes:
         present: The result of the latest `read`.
+        recorders: Those whose lists come back.
     """
 
     def __init__(self, scope: LoopScope, values: Mapping[Path, Any], state: PassedState) -> None:
         self._scope = scope
         self._state = state
-        self._ids = {
-            path: id(value) for path, value in values.items() if _may_change(value) and scope.is_loops_own(path)
-        }
+        self.recorders = {path for path, value in values.items() if scope.is_holder(path) and _is_recorder(value)}
+        self._recorded = {path for path in values if path[:-1] in self.recorders and not scope.is_loops_own(path)}
+        own = (path for path in values if path in self._recorded or scope.is_loops_own(path))
+        self._ids = {path: id(values[path]) for path in own if _may_change(values[path])}
         """Of the variables that still have the value of the set-up. Another container only refers to such a value."""
         self._shared = set(self._ids.values())
         lists = {path: values[path] for path in self._ids if class_of(values[path]) in MUTABLE}
         omitted = {id(value) for path, value in lists.items() if self._is_of_one_process(path, value)}
+        self._vectors: dict[int, Tensor] = {}
+        """The set-up may have taken these from a model, whose memory a restored copy would no longer share."""
         self._built = {path: _Built(value, self._is_foreign) for path, value in lists.items() if not state.has(value)}
+        self._vectors = {id(tensor): tensor for built in self._built.values() for tensor in built.vectors()}
         self._courses = {path: _Course(values[path]) for path in self._built}
         secrets = secret_variables(os.environ)
         followed = (path for path in self._built if self._ids[path] not in omitted)
@@ -189,8 +217,10 @@ class OwnHistories:
             return True
         return str(path[-1]).startswith("__") or self._scope.is_of_one_process(path)
 
-    def _is_foreign(self, value: object) -> bool:
-        return id(value) in self._shared or self._state.has(value)
+    def _is_foreign(self, value: Any) -> bool:
+        if id(value) in self._shared or id(value) in self._vectors or self._state.has(value):
+            return True
+        return is_small_tensor(value) and self._state.shares_memory_with(value)
 
     # ---- saving ---------------------------------------------------------------------------------------------------
 
@@ -206,6 +236,7 @@ class OwnHistories:
             if path in self._copiers and not is_alias and not self._guards_resource(path, values):
                 self._read_variable(path, values[path], is_thorough=is_thorough)
         self._omit_partners(values, changed)
+        self._omit_other_helpers(values, [path for path in changed if path in self._recorded])
         return any(self._copiers[path].has_missed_change for path in self.present)
 
     def _omit_partners(self, values: Mapping[Path, Any], changed: Collection[Path]) -> None:
@@ -218,13 +249,27 @@ class OwnHistories:
             for path in self._starting_over_with(unsaved, alike):
                 del self.present[path]
 
+    def _omit_other_helpers(self, values: Mapping[Path, Any], changed: Collection[Path]) -> None:
+        """Give up each recorder that measures time, or that has any other list than a saved one of numbers."""
+        for path in changed:
+            sample = sample_of(values[path], len(values[path]), compared=_CHECKED)
+            is_timer = any(map(is_timer_start, members_of(values.get(path[:-1]))))
+            if path not in self.present or is_timer or not all(map(is_number, sample)):
+                self.recorders.discard(path[:-1])
+        for path in changed:
+            if path[:-1] not in self.recorders:
+                self.present.pop(path, None)
+                self._copiers.pop(path, None)
+
     def _starting_over_with(self, path: Path, equally_long: list[Path]) -> list[Path]:
         """Return all or none of the partners among `equally_long`, because a script may need equal lengths.
 
         A list that only rank 0 fills is no partner of one that all ranks fill, which may decide their collectives.
         """
         partners = [other for other in equally_long if self._scope.are_filled_together(path, other)]
-        if any(map(self._scope.is_tested, partners)) and not self._scope.is_tested(path):
+        courses = self._courses
+        results = (other for other in partners if courses[other].has_number_for_each_item_of(courses[path]))
+        if any(map(self._scope.is_tested, results)) and not self._scope.is_tested(path):
             return []
         return partners
 
@@ -281,6 +326,7 @@ class OwnHistories:
 
     def _outdated(self, histories: Histories) -> set[Path]:
         """Return the variables that name a deleted checkpoint, with their partners."""
+        histories = {path: fields for path, fields in histories.items() if path in self._copiers}
         lengths = {path: length_of(_Saved(*fields).contents) for path, fields in histories.items()}
         outdated = set[Path]()
         for path, fields in histories.items():
@@ -334,8 +380,8 @@ class OwnHistories:
             if class_of(value) is defaultdict and value.default_factory and is_container:
                 value[key]
             others = [other.get(key) for other in reloaded if class_of(other) in DICTS]
-            is_number = class_of(value.get(key)) in (int, float) and class_of(saved.contents) in (int, float)
-            is_new_option = is_number and key in inner and saved.first not in (None, inner[key].first)
+            are_numbers = class_of(value.get(key)) in (int, float) and class_of(saved.contents) in (int, float)
+            is_new_option = are_numbers and key in inner and saved.first not in (None, inner[key].first)
             entry = self._restored(path, saved, value.get(key, MISSING), inner.get(key), others)
             if is_new_option and entry != value[key] and is_later_job():
                 phrase = override(label_of((*path, key)), value[key], entry)
@@ -348,7 +394,13 @@ class OwnHistories:
 
 
 def _may_change(value: object) -> bool:
-    return class_of(value) in MUTABLE or is_single(value)
+    return class_of(value) in MUTABLE or is_small_tensor(value) or is_small_array(value)
+
+
+def _is_recorder(value: object) -> bool:
+    others = [member for member in members_of(value) if not is_inert(member) and not is_number(member)]
+    has_only_empty_lists = all(class_of(member) in (list, deque) and not member for member in others)
+    return is_plain_object(value) and has_only_empty_lists and not any(map(is_timer_start, members_of(value)))
 
 
 def _has_entries(value: object) -> bool:

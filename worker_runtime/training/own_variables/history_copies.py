@@ -32,6 +32,8 @@ _KINDS: dict[str, Any] = {kind.__name__: kind for kind in (*CONTAINERS, *ATOMS)}
 
 SHORT_DICT = 256
 _SHORT_LIST = 32
+_SMALL = 128
+"""The elements of a tensor or array that counts as a result, like a confusion matrix, and not as data."""
 _COMPARED = 1024
 """Each step compares all items of a container up to this length, and only a sample of a longer one."""
 _MOST_COMPARED = 16
@@ -49,7 +51,8 @@ _STEP_BYTES = 16 << 10
 _MOST_REWRITES = 4
 
 Stored = Any
-"""An atom, a tensor, or a plain tuple: a container's class, its `maxlen` or factory, its chunks, and its last items."""
+"""An atom, a tensor, an array, or a plain tuple for a container: its class, `maxlen` or factory, chunks and last items.
+"""
 
 
 class NotPlain(Exception):
@@ -61,12 +64,25 @@ class _Chunk(NamedTuple):
     data: bytes | Tensor
     tensors: tuple[Tensor, ...]
 
+    @property
+    def nbytes(self) -> int:
+        return len(self.data) + sum(tensor.nbytes for tensor in self.tensors)
 
-def is_single(value: Any) -> bool:
-    """Return whether `value` is an ordinary tensor with one element."""
+
+def is_small_tensor(value: Any) -> bool:
+    """Return whether `value` is an ordinary tensor with few elements."""
     if class_of(value) is not Tensor:
         return False
-    return value.layout is torch.strided and not value.is_nested and not value.is_meta and value.numel() == 1
+    is_ordinary = value.layout is torch.strided and not (value.is_nested or value.is_meta or value.is_quantized)
+    return is_ordinary and value.numel() <= _SMALL
+
+
+def is_small_array(value: Any) -> bool:
+    return class_of(value) is np.ndarray and value.dtype.type in _OF_NUMPY and value.size <= _SMALL
+
+
+def is_number(value: Any) -> bool:
+    return class_of(value) in _NUMBERS or (is_small_tensor(value) and value.numel() == 1)
 
 
 def is_short(container: Any) -> bool:
@@ -140,8 +156,10 @@ class Copier:
             return value
         if kind is not tuple and (depth > 0 or kind is Tensor) and self._is_foreign(value):
             raise NotPlain("refers to another variable")
-        if is_single(value):
+        if is_small_tensor(value):
             return value.detach().clone() if self._is_thorough else value.detach()  # a snapshot copies it itself
+        if is_small_array(value):
+            return value.copy()
         if kind not in CONTAINERS:
             raise NotPlain(f"holds a value of the class {kind.__name__}")
         self._containers += 1
@@ -228,10 +246,10 @@ class _LongContainer:
             start = self._length
             while self.chunks and self.chunks[-1].length <= stop - start <= _SLICE // 2:
                 merged = self.chunks.pop()
-                self.nbytes -= len(merged.data)
+                self.nbytes -= merged.nbytes
                 start -= merged.length
             self.chunks.append(self._chunk(start, stop))
-            self.nbytes += len(self.chunks[-1].data)
+            self.nbytes += self.chunks[-1].nbytes
             self._length = stop
             if self.nbytes > _MOST_BYTES:
                 raise NotPlain("is too large")
@@ -247,7 +265,7 @@ class _LongContainer:
         data = file.getvalue()
         if holds_secret(data, self._secrets):
             raise NotPlain("holds a secret")
-        return _Chunk(stop - start, data, tuple(map(torch.cat, pickler.groups.values())))
+        return _Chunk(stop - start, data, tuple(map(torch.stack, pickler.groups.values())))
 
     def keep_out_of_backups(self) -> None:
         """A snapshot only refers to a large tensor, whereas it copies bytes."""
@@ -277,7 +295,7 @@ def _contents_of(chunk: _Chunk) -> list[bytes]:
 def _as_bytes(data: bytes | Tensor) -> bytes:
     if isinstance(data, bytes):
         return data
-    return data.cpu().view(torch.uint8).numpy().tobytes()
+    return data.cpu().flatten().view(torch.uint8).numpy().tobytes()
 
 
 class _Pickler(pickle.Pickler):
@@ -292,11 +310,13 @@ class _Pickler(pickle.Pickler):
         kind = class_of(obj)
         if obj is slice:
             return NotImplemented
-        if is_single(obj):
-            form = obj.dtype, obj.device
+        if is_small_tensor(obj):
+            form = obj.dtype, obj.device, obj.shape
             group = self.groups.setdefault(form, [])
-            group.append(obj.detach().reshape(1))
-            return slice, (list(self.groups).index(form), len(group) - 1, obj.ndim)
+            group.append(obj.detach())
+            return slice, (list(self.groups).index(form), len(group) - 1, None)
+        if is_small_array(obj):
+            return slice, (kind.__name__, obj.tobytes(), (obj.dtype.str, obj.shape))
         if kind in _OF_NUMPY:
             return slice, (kind.__name__, obj.item(), None)
         if kind in MUTABLE:
@@ -320,7 +340,10 @@ class _Unpickler(pickle.Unpickler):
 
     def _item(self, kind: str | int, value: Any, option: Any) -> Any:
         if isinstance(kind, int):
-            return self._tensors[kind][value].reshape((1,) * option).clone()
+            return self._tensors[kind][value].clone()
+        if kind == np.ndarray.__name__:
+            dtype, shape = option
+            return np.frombuffer(value, dtype).reshape(shape).copy()
         if _KINDS[kind] in MUTABLE:
             return _container(_KINDS[kind], option, value)
         return _KINDS[kind](value)
@@ -330,6 +353,8 @@ def created(stored: Stored, place: Callable[[Tensor], Tensor]) -> Any:
     """Return the value of which `stored` is a copy. place: returns a copy of a tensor, on the device for it."""
     if isinstance(stored, Tensor):
         return place(stored)
+    if class_of(stored) is np.ndarray:
+        return stored.copy()
     if class_of(stored) is not tuple:
         return stored
     name, option, chunks, last_items = stored

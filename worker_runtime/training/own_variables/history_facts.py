@@ -30,7 +30,8 @@ class HistoryFacts(NamedTuple):
     of_one_process: the variables that start over.
     timed_keys: for each variable, the keys under which a condition finds times in it.
     tested: the variables whose contents a condition reads, also through other variables.
-    filled_together: the variables that one block adds to, or that one call takes. A rank fills all of them or none.
+    filled_together: the variables that one block adds to, also through the functions that it always calls, or that one
+        call takes. A rank fills all of them or none.
     """
 
     of_one_process: list[str]
@@ -62,30 +63,46 @@ def history_facts(tree: ast.Module, line: int) -> HistoryFacts:
 
 
 def _filled_together(scopes: Sequence[Scope], code: _Code) -> Iterator[set[Key]]:
-    yield from (_filled_by(scope.node.body, scope) for scope in scopes if isinstance(scope.node, Function))
+    functions = {scope.node.name: scope for scope in scopes if isinstance(scope.node, Function)}
+    yield from (_filled_by(scope.node.body, scope, functions) for scope in scopes if isinstance(scope.node, Function))
     for node, scope in code:
         if isinstance(node, ast.Call):
             arguments = (*node.args, *(keyword.value for keyword in node.keywords))
             yield _read_by([(each, scope) for each in arguments if isinstance(each, ast.Name | ast.Attribute)])
         if isinstance(node, ast.For | ast.While | ast.If | ast.Try):
-            yield _filled_by(node.body, scope)
-            yield _filled_by(node.orelse, scope)
+            yield _filled_by(node.body, scope, functions)
+            yield _filled_by(node.orelse, scope, functions)
 
 
-def _filled_by(block: list[ast.stmt], scope: Scope) -> set[Key]:
+def _filled_by(block: list[ast.stmt], own: Scope, functions: dict[str, Scope]) -> set[Key]:
     places: _Code = []
-    pending = list(block)
+    uncalled = dict(functions)
+    pending = [(statement, own) for statement in block]
     while pending:
-        match pending.pop():
+        statement, scope = pending.pop()
+        match statement:
             case ast.Expr(value=ast.Call(func=ast.Attribute(value=place, attr="append" | "extend"))):
                 places.append((place, scope))
             case ast.With(body=body):
-                pending += body
+                pending += ((inner, scope) for inner in body)
             case ast.AugAssign(target=place) | ast.Assign(targets=[ast.Subscript(value=place)]):
                 places.append((place, scope))
+            case ast.Expr(value=ast.Call(func=function)) | ast.Assign(value=ast.Call(func=function)):
+                called = uncalled.pop(ast.unparse(function).rpartition(".")[2], None)
+                if called is not None:
+                    pending += ((inner, called) for inner in _unconditional(called.node))
             case _:
                 pass
     return _read_by(places)
+
+
+def _unconditional(function: ast.AST) -> Iterator[ast.stmt]:
+    """Yield the statements before one that may return, as `if rank != 0: return` does."""
+    assert isinstance(function, Function)
+    for statement in function.body:
+        if any(isinstance(node, ast.Return) for node in ast.walk(statement)):
+            return
+        yield statement
 
 
 def _read_by(code: _Code) -> set[Key]:

@@ -5,7 +5,7 @@ from collections import OrderedDict, deque
 from collections.abc import Collection, Iterator, Mapping
 from functools import cached_property
 from itertools import islice
-from types import BuiltinFunctionType, FunctionType
+from types import BuiltinFunctionType, FunctionType, ModuleType
 from typing import Any
 
 import numpy as np
@@ -150,6 +150,10 @@ def members_of(value: Any) -> Collection[Any]:
     if is_a(value, nn.Module) or is_plain_object(value):
         return own_dict(value).values()
     return ()
+
+
+def is_inert(value: object) -> bool:
+    return is_leaf(value) or is_a(value, ModuleType | FunctionType | BuiltinFunctionType | type)
 
 
 def is_data(value: Any, depth: int = _DATA_DEPTH) -> bool:

@@ -1,5 +1,6 @@
 """The lists and dicts that a script has not passed to its loop."""
 
+import copy
 import json
 import os
 import pickle
@@ -74,7 +75,58 @@ class Trainer:
         return self.losses, by_epoch, weights(self.model)
 
 
-@pytest.mark.parametrize("train", [best_model, all_kinds, lambda round: Trainer().fit(round)])
+def small_arrays(round):
+    losses, per_class, matrices, sums = [], [], [], {"correct": np.zeros(3), "count": 0}
+    history = {"loss": [], "per_class": []}
+    for step, _ in round.steps(4):
+        losses.append(step)
+        per_class.append(np.arange(3) * step)
+        per_class[0] += 1
+        matrices += [torch.full((2, 2), step), np.full((2, 3), step / 2).T] * 9
+        sums["correct"] += step
+        sums["count"] += 1
+        history["loss"].append(step)
+        history["per_class"].append(np.full(2, step))
+    return repr([losses, per_class, matrices, sums, history])
+
+
+def with_aliases(round):
+    model, optimizer, _ = build()
+    average = copy.deepcopy(model)
+    targets, sources = list(average.state_dict().values()), []
+    for _ in round.steps(4, model=model, optimizer=optimizer):
+        if not sources:
+            sources += model.state_dict().values()
+        for parameter in model.parameters():
+            parameter.data += 1
+        for target, source in zip(targets, sources, strict=True):
+            target += source
+    return weights(average)
+
+
+class Stopper:
+    def __init__(self):
+        self.values, self.window, self.calls, self.mode = [], deque(maxlen=2), 0, "min"
+
+    def __call__(self, value):
+        self.values.append(value)
+        self.window.append(value)
+        self.calls += 1
+        return min(self.window) > min(self.values)
+
+
+def with_stopper(round):
+    stopper = Stopper()
+    for step, _ in round.steps(8):
+        if stopper(abs(step - 2)):
+            break
+    return vars(stopper)
+
+
+TRAININGS = [best_model, all_kinds, small_arrays, with_aliases, with_stopper, lambda round: Trainer().fit(round)]
+
+
+@pytest.mark.parametrize("train", TRAININGS)
 def test_a_resume_from_any_boundary_has_the_same_histories(train):
     first = assert_every_resume_is_exact(train)
     second = Run(train, {2: first.saved[2]}, 2)
@@ -224,7 +276,7 @@ def test_a_list_starts_over_with_what_cannot_be_saved(tmp_path):
             if not header:
                 header += range(9)
                 log = (tmp_path / "log").open("w")
-            images.append(torch.zeros(7))
+            images.append(torch.zeros(777))
             labels.append(step)
             if images[0].sum() > 0:
                 break
@@ -239,7 +291,7 @@ def test_labels_start_over_with_their_scores_although_a_condition_reads_them(as_
     def train(round):
         scores, labels, best = [], [], 0
         for step, _ in round.steps(4):
-            scores.extend(as_items(np.ones((step + 1, 3))))
+            scores.extend(as_items(np.ones((step + 1, 300))))
             labels += [0] * (step + 1)
             predicted = np.vstack(scores).argmax(1)
             accuracy = np.equal(predicted, labels).mean()
@@ -250,11 +302,69 @@ def test_labels_start_over_with_their_scores_although_a_condition_reads_them(as_
     assert resumed(train) == 9
 
 
+@pytest.mark.parametrize("as_items", [torch.Tensor.tolist, lambda batch: [batch]])
+def test_labels_start_over_although_only_they_are_read_by_a_condition(as_items):
+    def train(round):
+        scores, labels = [], []
+        for _ in round.steps(4):
+            scores.append(torch.ones(4, 300))
+            labels.extend(as_items(torch.zeros(4)))
+            assert sum(map(torch.as_tensor, labels)).sum() == 0
+        return len(labels) / len(as_items(torch.zeros(4))), len(scores)
+
+    assert resumed(train) == (2, 2)
+
+
+class Plotting:
+    def __init__(self):
+        self.train_losses, self.val_losses, self.images, self.logged = [], [], [], []
+
+    def validate(self, step):
+        self.val_losses.append(step)
+        self.images.append(torch.zeros(777))
+
+    def log(self, round, step):
+        if round.rank != 0:
+            return
+        self.logged.append(step)
+
+    def fit(self, round):
+        for step, _ in round.steps(4):
+            self.train_losses.append(step)
+            self.validate(step)
+            self.log(round, step)
+        return self.train_losses, self.val_losses, self.logged
+
+
+def test_partners_include_the_lists_of_a_function_that_each_step_calls():
+    assert resumed(lambda round: Plotting().fit(round)) == ([3, 4], [3, 4], [1, 2, 3, 4])
+
+
+@pytest.mark.parametrize("item", [torch.zeros(777), "a file"])
+def test_a_helper_with_other_items_than_numbers_starts_over_whole(item):
+    class Collector:
+        def __init__(self):
+            self.items, self.labels, self.count = [], [], 0
+
+        def add(self, label):
+            vars(self)["items"] += [item]  # like code in another file, which perdure does not read
+            self.labels.append(label)
+            self.count += 1
+
+    def train(round):
+        collector = Collector()
+        for step, _ in round.steps(4):
+            collector.add(step)
+        return len(collector.items), collector.labels, collector.count
+
+    assert resumed(train) == (2, [3, 4], 2)
+
+
 def test_equally_long_lists_come_back_together_if_a_condition_reads_one():
     def train(round):
         images, train_losses, val_losses = [], [], []
         for step, _ in round.steps(4):
-            images.append(torch.zeros(7))
+            images.append(torch.zeros(777))
             train_losses.append(step)
             val_losses.append(-step)
             if val_losses[-1] > min(val_losses):
@@ -272,7 +382,7 @@ def test_a_list_of_all_ranks_does_not_start_over_with_those_of_rank_0(tmp_path):
         for step, _ in round.steps(7):
             window.append(step)
             if round.rank == 0:
-                images.append(torch.zeros(7))
+                images.append(torch.zeros(777))
                 files.append(tmp_path / f"deleted_{step}.pt")
             if len(window) == 3:
                 sums += sum(window)
@@ -317,6 +427,7 @@ def copied(copier, value, *, is_thorough=False):
 @pytest.mark.parametrize("kind", [list, deque, lambda items: dict(enumerate(items))])
 def test_a_long_container_comes_back_with_all_kinds_of_items(kind):
     items = [0.5, "text", None, np.int8(3), torch.ones(1, 1).half(), torch.tensor(2), (1, [2]), OrderedDict(a=Path())]
+    items += [torch.eye(2), torch.ones(0), np.eye(2, dtype=">f4"), np.array(True)]
     copier, value = Copier({}, lambda _: False), kind([])
     for number, item in enumerate(items * 40):
         if isinstance(value, dict):

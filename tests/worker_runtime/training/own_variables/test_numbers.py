@@ -151,7 +151,7 @@ def test_a_flag_and_the_numbers_of_a_buffer_stay_as_the_set_up_leaves_them():
             if not is_open:
                 is_open = True
                 openings.append(step)
-            buffer.add(step)
+            buffer.add(np.zeros(777))
         return openings, buffer.size
 
     assert Run(train, Run(train).saved, 2).result == ([1, 3], 2)
