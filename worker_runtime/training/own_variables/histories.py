@@ -9,7 +9,8 @@ These stay as the set-up leaves them:
 - A list that the set-up fills with other items than in the saving job. It may be an option, or this rank's data.
 - A list whose entries the set-up has loaded into another list, as for `json.dump(earlier + losses, file)`.
 - A variable that names a checkpoint file which is gone. A repeated step may try to delete that file again.
-- The *partners* of a list that does not come back. They grow in the same code and at the same pace, as labels do.
+- A list of samples, such as labels, if something that starts over may have as many rows.
+- The *partners* of a list that does not come back. They grow in the same code and at the same pace.
   They do come back if a condition reads one of them and not that list, as early stopping does.
 
 A *recorder* is a helper object that the set-up leaves with only options, numbers and empty lists, like an early
@@ -153,33 +154,37 @@ class _Built:
 
 
 class _Course:
-    """Hashes of the lengths that a list has had, in items and in the rows of the batches that it holds."""
+    """How a list has grown.
+
+    Attributes:
+        lengths: A hash of the lengths that it has had.
+        rows: Its length, if each batch in it counts with its rows.
+        has_samples: A step has added several rows.
+    """
 
     def __init__(self, value: object) -> None:
-        self.of_items = 0
-        self.of_rows = 0
+        self.lengths = 0
+        self.rows = 0
         self._length = 0
-        self._rows = 0
         self.note(value)
+        self.has_samples = False
 
     def note(self, value: Any) -> None:
         length = len(value) if class_of(value) in MUTABLE else 0
         if length < self._length:
             self._length = 0
-            self._rows = 0
-        if length > self._length:
+            self.rows = 0
+        if length > self._length and class_of(value) not in DICTS:
             start = max(self._length, length - _MOST_BATCHES)
-            self._rows += sum(map(_rows_in, items_in(value, start, length)))
+            rows = start - self._length + sum(map(_rows_in, items_in(value, start, length)))
+            self.rows += rows
+            if rows > 1:
+                self.has_samples = True
         self._length = length
-        self.of_items = hash((self.of_items, length))
-        self.of_rows = hash((self.of_rows, self._rows))
+        self.lengths = hash((self.lengths, length))
 
     def follows(self, other: "_Course") -> bool:
-        return self._length > 0 and self.of_items in (other.of_items, other.of_rows)
-
-    def has_number_for_each_item_of(self, other: "_Course") -> bool:
-        """This is false for the labels of batches."""
-        return self.of_items == self.of_rows == other.of_items
+        return self._length > 0 and self.lengths == other.lengths
 
 
 class OwnHistories:
@@ -194,7 +199,9 @@ class OwnHistories:
         self._scope = scope
         self._state = state
         self.recorders = {path for path, value in values.items() if scope.is_holder(path) and _is_recorder(value)}
-        self._recorded = {path for path in values if path[:-1] in self.recorders and not scope.is_loops_own(path)}
+        members = (path for path in values if path[:-1] in self.recorders and not scope.is_loops_own(path))
+        self._recorded = {path: values[path] if is_inert(values[path]) else MISSING for path in members}
+        """The attributes of the recorders, with the values of their options."""
         own = (path for path in values if path in self._recorded or scope.is_loops_own(path))
         self._ids = {path: id(values[path]) for path in own if _may_change(values[path])}
         """Of the variables that still have the value of the set-up. Another container only refers to such a value."""
@@ -206,6 +213,7 @@ class OwnHistories:
         self._built = {path: _Built(value, self._is_foreign) for path, value in lists.items() if not state.has(value)}
         self._vectors = {id(tensor): tensor for built in self._built.values() for tensor in built.vectors()}
         self._courses = {path: _Course(values[path]) for path in self._built}
+        self._first_rows = _rows_of(values)
         secrets = secret_variables(os.environ)
         followed = (path for path in self._built if self._ids[path] not in omitted)
         self._copiers = {path: Copier(secrets, self._is_foreign) for path in followed}
@@ -235,31 +243,50 @@ class OwnHistories:
             is_alias = path not in self._ids and self._is_foreign(values[path])
             if path in self._copiers and not is_alias and not self._guards_resource(path, values):
                 self._read_variable(path, values[path], is_thorough=is_thorough)
+        for path, course in self._courses.items():
+            course.note(values.get(path))
+        self._omit_samples(values)
         self._omit_partners(values, changed)
-        self._omit_other_helpers(values, [path for path in changed if path in self._recorded])
+        self._omit_other_helpers(values)
         return any(self._copiers[path].has_missed_change for path in self.present)
 
     def _omit_partners(self, values: Mapping[Path, Any], changed: Collection[Path]) -> None:
         courses = self._courses
-        for path, course in courses.items():
-            course.note(values.get(path))
         lists = [path for path in changed if class_of(values[path]) not in DICTS]
         for unsaved in [path for path in changed if path not in self.present]:
             alike = [path for path in lists if path in self.present and courses[path].follows(courses[unsaved])]
             for path in self._starting_over_with(unsaved, alike):
                 del self.present[path]
 
-    def _omit_other_helpers(self, values: Mapping[Path, Any], changed: Collection[Path]) -> None:
-        """Give up each recorder that measures time, or that has any other list than a saved one of numbers."""
-        for path in changed:
-            sample = sample_of(values[path], len(values[path]), compared=_CHECKED)
-            is_timer = any(map(is_timer_start, members_of(values.get(path[:-1]))))
-            if path not in self.present or is_timer or not all(map(is_number, sample)):
-                self.recorders.discard(path[:-1])
-        for path in changed:
+    def _omit_samples(self, values: Mapping[Path, Any]) -> None:
+        """Omit each list of samples, such as labels, if a value that starts over may have a row for each of them."""
+        samples = [path for path in self.present if self._courses[path].has_samples]
+        if not samples:
+            return
+        unsaved = _rows_of({path: value for path, value in values.items() if path not in self.present})
+        others = [rows for path, rows in unsaved.items() if rows != self._first_rows.get(path)]
+        for path in samples:
+            if any(self._courses[path].rows in rows for rows in others):
+                del self.present[path]
+
+    def _omit_other_helpers(self, values: Mapping[Path, Any]) -> None:
+        """Give up each recorder of which only a part would come back."""
+        if not self._recorded:
+            return
+        for path, value in values.items():
+            if path[:-1] in self.recorders and not self._is_recorded(path, value):
+                self.recorders.remove(path[:-1])
+        for path in self._recorded:
             if path[:-1] not in self.recorders:
                 self.present.pop(path, None)
                 self._copiers.pop(path, None)
+
+    def _is_recorded(self, path: Path, member: Any) -> bool:
+        if class_of(member) not in (list, deque):
+            is_unchanged = self._recorded.get(path, MISSING) is member
+            return is_unchanged or (is_number(member) and not is_timer_start(member))
+        sample = sample_of(member, len(member), compared=_CHECKED)
+        return not sample or (path in self.present and all(map(is_number, sample)))
 
     def _starting_over_with(self, path: Path, equally_long: list[Path]) -> list[Path]:
         """Return all or none of the partners among `equally_long`, because a script may need equal lengths.
@@ -267,8 +294,7 @@ class OwnHistories:
         A list that only rank 0 fills is no partner of one that all ranks fill, which may decide their collectives.
         """
         partners = [other for other in equally_long if self._scope.are_filled_together(path, other)]
-        courses = self._courses
-        results = (other for other in partners if courses[other].has_number_for_each_item_of(courses[path]))
+        results = (other for other in partners if not self._courses[other].has_samples)
         if any(map(self._scope.is_tested, results)) and not self._scope.is_tested(path):
             return []
         return partners
@@ -321,6 +347,7 @@ class OwnHistories:
             if path not in self._copiers or path in outdated or class_of(present) not in MUTABLE:
                 continue
             value = self._restored(path, _Saved(*fields), present, self._built[path], reloaded)
+            self._courses[path] = _Course(value)
             if value is not present:
                 self._scope.assign(path, value)
 
@@ -399,7 +426,7 @@ def _may_change(value: object) -> bool:
 
 def _is_recorder(value: object) -> bool:
     others = [member for member in members_of(value) if not is_inert(member) and not is_number(member)]
-    has_only_empty_lists = all(class_of(member) in (list, deque) and not member for member in others)
+    has_only_empty_lists = bool(others) and all(class_of(member) in (list, deque) and not member for member in others)
     return is_plain_object(value) and has_only_empty_lists and not any(map(is_timer_start, members_of(value)))
 
 
@@ -411,6 +438,20 @@ def _rows_in(item: Any) -> int:
     if class_of(item) is ndarray or (class_of(item) is Tensor and not item.is_nested):
         return item.shape[0] if item.ndim else 1
     return 1
+
+
+def _rows_of(values: Mapping[Path, Any]) -> dict[Path, range]:
+    """Return how many rows each array and list may have, also inside a dict."""
+    dicts = ((path, value) for path, value in values.items() if _has_entries(value))
+    entries = {(*path, key): entry for path, value in dicts for key, entry in value.items()}
+    rows: dict[Path, range] = {}
+    for path, value in (*values.items(), *entries.items()):
+        if class_of(value) in (Tensor, ndarray):
+            rows[path] = range(_rows_in(value), _rows_in(value) + 1)
+        elif class_of(value) in (list, deque) and value:
+            largest = max(_rows_in(value[0]), _rows_in(value[-1]))  # the items may be batches
+            rows[path] = range(len(value), len(value) * largest + 1)
+    return rows
 
 
 def _added_texts(saved: _Saved) -> Iterator[str]:

@@ -70,8 +70,8 @@ class _Chunk(NamedTuple):
 
 
 def is_small_tensor(value: Any) -> bool:
-    """Return whether `value` is an ordinary tensor with few elements."""
-    if class_of(value) is not Tensor:
+    """Return whether `value` is an ordinary tensor with few elements. A vector's gradients may still be needed."""
+    if class_of(value) is not Tensor or (value.requires_grad and value.numel() > 1):
         return False
     is_ordinary = value.layout is torch.strided and not (value.is_nested or value.is_meta or value.is_quantized)
     return is_ordinary and value.numel() <= _SMALL
@@ -257,7 +257,7 @@ class _LongContainer:
 
     def _chunk(self, start: int, stop: int) -> _Chunk:
         file = io.BytesIO()
-        pickler = _Pickler(file)
+        pickler = _Pickler(file, has_only_numbers=len(self._container) > _COMPARED)
         try:
             pickler.dump(items_in(self._container, start, stop))
         except (ValueError, RecursionError) as error:
@@ -301,8 +301,10 @@ def _as_bytes(data: bytes | Tensor) -> bytes:
 class _Pickler(pickle.Pickler):
     """Pickle handles Python's own types at full speed. All others become a `slice`, which no plain data has."""
 
-    def __init__(self, file: io.BytesIO) -> None:
+    def __init__(self, file: io.BytesIO, *, has_only_numbers: bool) -> None:
+        """has_only_numbers: refuse arrays, because so many are data, whose copies would slow each step."""
         super().__init__(file, protocol=4)
+        self._has_only_numbers = has_only_numbers
         self.fast = True  # equal contents then have equal bytes, whichever items are the same object
         self.groups: dict[object, list[Tensor]] = {}
 
@@ -310,6 +312,8 @@ class _Pickler(pickle.Pickler):
         kind = class_of(obj)
         if obj is slice:
             return NotImplemented
+        if self._has_only_numbers and kind in (Tensor, np.ndarray) and not is_number(obj):
+            raise NotPlain("holds too many arrays")
         if is_small_tensor(obj):
             form = obj.dtype, obj.device, obj.shape
             group = self.groups.setdefault(form, [])

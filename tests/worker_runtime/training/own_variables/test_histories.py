@@ -82,7 +82,7 @@ def small_arrays(round):
         losses.append(step)
         per_class.append(np.arange(3) * step)
         per_class[0] += 1
-        matrices += [torch.full((2, 2), step), np.full((2, 3), step / 2).T] * 9
+        matrices += [torch.full((2, 2), step), np.full((2, 3), step / 2).T] * 19
         sums["correct"] += step
         sums["count"] += 1
         history["loss"].append(step)
@@ -313,6 +313,77 @@ def test_labels_start_over_although_only_they_are_read_by_a_condition(as_items):
         return len(labels) / len(as_items(torch.zeros(4))), len(scores)
 
     assert resumed(train) == (2, 2)
+
+
+@pytest.mark.parametrize("as_items", [np.ndarray.tolist, lambda batch: [batch]])
+@pytest.mark.parametrize("kind", ["rows", "dict", "tensor", "hook"])
+def test_labels_start_over_wherever_their_outputs_are(kind, as_items):
+    def train(round):
+        labels, rows, by_head, joined, hooked = [], [], {"first": []}, torch.zeros(0, 300), []
+        hook = hooked.append
+        for _ in round.steps(4):
+            labels.extend(as_items(np.arange(80)))
+            outputs = torch.ones(80, 300)
+            if kind == "rows":
+                rows.extend(outputs)
+            elif kind == "dict":
+                by_head["first"].append(outputs)
+            elif kind == "tensor":
+                joined = torch.cat([joined, outputs])
+            else:
+                hook(outputs)
+        return len(np.hstack(labels)), len(torch.vstack([*rows, *by_head["first"], joined, *hooked]))
+
+    assert resumed(train) == (160, 160)
+
+
+def test_predictions_and_labels_come_back_together():
+    def train(round):
+        predictions, labels = [], []
+        for step, _ in round.steps(4):
+            predictions.extend([step] * 5)
+            labels.append(torch.arange(5))
+        return (torch.tensor(predictions) == torch.cat(labels)).tolist()
+
+    assert_every_resume_is_exact(train)
+
+
+def test_a_vector_that_needs_gradients_does_not_come_back_without_them():
+    def train(round):
+        codes = {}
+        for _ in round.steps(4):
+            codes.setdefault("first", torch.zeros(3, requires_grad=True)).sum().backward()
+        return codes["first"].grad.tolist()
+
+    assert resumed(train) == [2, 2, 2]
+
+
+def test_a_long_list_of_arrays_is_data():
+    copier = Copier({}, lambda _: False)
+    copied(copier, [np.ones(2)] * 1000)
+    with pytest.raises(NotPlain, match="too many arrays"):
+        copied(copier, [np.ones(2)] * 1100)
+
+
+@pytest.mark.parametrize("best", ["a path", {"loss": 1}, [1.0]])
+def test_a_helper_starts_over_whole_if_it_keeps_more_than_numbers(best):
+    class Keeper:
+        def __init__(self):
+            self.scores, self.count, self.best = [], 0, None
+
+        def add(self, score):
+            if not self.scores or not self.count:
+                self.best = best
+            self.scores.append(score)
+            self.count += 1
+
+    def train(round):
+        keeper = Keeper()
+        for step, _ in round.steps(4):
+            keeper.add(step)
+        return keeper.scores, keeper.count, keeper.best
+
+    assert resumed(train) == ([3, 4], 2, best)
 
 
 class Plotting:
