@@ -23,8 +23,9 @@ OWN = "result: [-60.0, -262.0, -2.0] 12 78.0 step 2 high"
         ("own-variables-1", 6, OWN),
         ("own-variables-2", 6, "result: -166430.0"),
         ("own-variables-3", 6, "result: 7140 [4, 8, 12] 78.0 [11, 12] 3"),
+        ("own-variables-3-arrays", 6, "result: 4680 [ 0 78] 78 12"),
     ],
-    ids=["first", "process", "own_variables", "own_generators", "own_histories"],
+    ids=["first", "process", "own_variables", "own_generators", "own_histories", "own_arrays"],
 )
 def test_the_epoch_continues_exactly(launch, tmp_path, name, step, result):
     sample = Path(__file__).parent / name
