@@ -5,7 +5,7 @@ shape of a large one and tiny tensors, with and without perdure. A case is SHAPE
 
 Shapes: toy; llama (Llama-70B's 723 tensors); pretrained (the same, built in evaluation mode); moe (48 layers of 128
 experts, 18,723 tensors); array (a toy with a NumPy array of 168 MB).
-Loops: steps, epochs, huggingface, lightning.
+Loops: steps, epochs, huggingface, lightning; lists (steps, with ten lists of 100,000 numbers and one of 500 tensors).
 """
 
 import sys
@@ -30,6 +30,7 @@ from peer_packages import Revision
 FRAMEWORKS = ("huggingface", "lightning")
 CASES = [
     "llama:steps",
+    "llama:lists",
     "llama:epochs",
     "llama:huggingface",
     "llama:lightning",

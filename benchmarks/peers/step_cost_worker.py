@@ -137,6 +137,19 @@ def train_steps() -> None:
         train_step(step, batch)
 
 
+def train_lists() -> None:
+    import perdure
+
+    history: dict[int, list[float]] = {number: [] for number in range(10)}
+    labels: list[torch.Tensor] = []
+    mark("loop")
+    for step, batch in perdure.steps(options.steps, loader=loader, optimizer=optimizer, **state):
+        train_step(step, batch)
+        labels += [torch.zeros(32)] * (500 if step == 1 else 1)
+        for values in history.values():
+            values += [0.5] * (100_000 if step == 1 else 1)
+
+
 def train_epochs() -> None:
     import perdure
 
@@ -219,6 +232,7 @@ def exclude_torch() -> None:
 LOOPS = {
     "plain": train_plain,
     "steps": train_steps,
+    "lists": train_lists,
     "epochs": train_epochs,
     "huggingface": train_huggingface,
     "lightning": train_lightning,
