@@ -20,11 +20,13 @@ pytestmark = pytest.mark.fault
 
 TRAINER = """
 import itertools, torch, torch.distributed as dist
-from perdure.checkpoint_io.saving import interval, optional_tier
+from perdure.checkpoint_io.saving import interval, optional_tier, standby_interval
 
 interval.EXTRAPOLATION = 0.001  # `auto` expects so many faults that it saves as often as it can
 if "SMALL_NODE" in os.environ:
     optional_tier.TIER_COPIES = optional_tier.TIGHT_TIER_COPIES = 1 << 40
+if "ALL_STANDBYS" in os.environ:  # in other tests, `auto` stages only step 1, which the local tier takes here
+    standby_interval.Agreement.has_elapsed = lambda self, step, interval: step > self.tried_step
 if "TIGHT_NODE" in os.environ:
     optional_tier.TIER_COPIES = 1 << 40
 
@@ -164,7 +166,8 @@ def test_a_job_that_is_stopped_for_a_missing_mount_keeps_the_earlier_checkpoints
 
 
 def test_a_node_without_room_leaves_the_job_its_standbys(start, private):
-    job = start(node_env={"n1": {"SMALL_NODE": "1"}})
+    standbys = {"ALL_STANDBYS": "1"}
+    job = start(node_env={"n0": standbys, "n1": standbys | {"SMALL_NODE": "1"}})
     line = job.wait_log("at_risk", "replication has no effect")
     assert line["text"] == Mentions("node n1", "host memory", "remount", "--non-persistent-local-ckpt-dir")
     assert line["node_steps"] == 10**6 > line["process_steps"]
