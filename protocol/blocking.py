@@ -1,15 +1,11 @@
 """Bounds the waits of trio tasks: for events, and for calls that may never return, as on a frozen file system."""
 
 from collections.abc import Callable
-from typing import TypeVar, TypeVarTuple
 
 import trio
 
-T = TypeVar("T")
-Arguments = TypeVarTuple("Arguments")
 
-
-async def run_abandonable(
+async def run_abandonable[*Arguments, T](
     function: Callable[[*Arguments], T], *arguments: *Arguments, limiter: trio.CapacityLimiter | None = None
 ) -> T:
     """Call `function` in a thread. A cancellation returns at once, and leaves the thread running."""

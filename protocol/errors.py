@@ -1,9 +1,5 @@
 """The base class of the exceptions that perdure raises to its users."""
 
-from typing import TypeVar
-
-E = TypeVar("E", bound=BaseException)
-
 _PERMANENT = "_perdure_is_permanent"
 _OTHER_CHECKPOINT = "_perdure_can_read_other_checkpoint"
 
@@ -16,7 +12,7 @@ class PerdureError(Exception):
     """
 
 
-def deliberate(error: E) -> E:
+def deliberate[E: BaseException](error: E) -> E:
     """Mark an error of a built-in class, so that it does not count as the failure of an optional part."""
     vars(error)["is_deliberate"] = True
     return error
@@ -27,7 +23,7 @@ def is_deliberate(error: BaseException) -> bool:
     return isinstance(error, PerdureError) or getattr(error, "is_deliberate", False)
 
 
-def permanent(error: E) -> E:
+def permanent[E: BaseException](error: E) -> E:
     """Mark an error that no outage has caused, so that a retry is useless; see `Fault.is_permanent`."""
     vars(error)[_PERMANENT] = True
     return error

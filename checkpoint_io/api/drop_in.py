@@ -17,7 +17,7 @@ from concurrent.futures import Future
 from functools import partial
 from pathlib import Path
 from time import monotonic, time
-from typing import Any, ClassVar, TypeVar, cast, overload
+from typing import Any, ClassVar, cast, overload
 
 import torch.distributed as dist
 from torch.distributed.checkpoint.metadata import Metadata
@@ -51,8 +51,6 @@ LIMIT_S = 1800.0
 """How long a checkpoint may make no progress."""
 FAILING_S = 10.0
 """The timeout at the exit of a failed process. It is short because the other ranks may never write their shards."""
-
-_Place = TypeVar("_Place")
 
 
 class _Saved(Future[bytes]):
@@ -359,7 +357,7 @@ def _load_as_torch(
     loading.load_from(directory, state_dict, group.rank, group.world_size, trust=trust, partial=partial)
 
 
-def _redirected(path: _Place) -> _Place | Path:
+def _redirected[Place](path: Place) -> Place | Path:
     """Return where a rehearsal has saved the checkpoint `path` instead. Outside a rehearsal, that is `path` itself."""
     redirect = active_redirect()
     if redirect is None:

@@ -13,7 +13,6 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
 from time import monotonic
-from typing import TypeVar
 
 import msgspec
 from xxhash import xxh3_64
@@ -42,8 +41,6 @@ from .rate import FetchRate
 SILENCE_S = 20.0
 POLL_S = 0.1
 SIDECAR_LIMIT = 256 << 20
-
-_T = TypeVar("_T")
 
 
 class FetchError(Exception):
@@ -96,7 +93,7 @@ class Connection:
 
     # ---- requests and replies ---------------------------------------------------------------------------------
 
-    def _request(self, request: Request, receive: Callable[[socket.socket], _T]) -> _T:
+    def _request[T](self, request: Request, receive: Callable[[socket.socket], T]) -> T:
         what = self.describe(request.shard)
         try:
             if self._socket is not None:
@@ -114,7 +111,7 @@ class Connection:
         except (FetchError, TlsUnavailable, WireError, msgspec.DecodeError) as error:
             raise FetchError(f"{what}: {error}") from None
 
-    def _exchange(self, request: Request, receive: Callable[[socket.socket], _T]) -> _T:
+    def _exchange[T](self, request: Request, receive: Callable[[socket.socket], T]) -> T:
         try:
             self.check()
             end = self._socket or self._connect()
@@ -204,7 +201,7 @@ class Connection:
                 raise ConnectionResetError("the daemon has closed it")
             buffer = buffer[nbytes:]
 
-    def _when_ready(self, end: socket.socket, operation: Callable[[], _T], events: int) -> _T:
+    def _when_ready[T](self, end: socket.socket, operation: Callable[[], T], events: int) -> T:
         """Repeat an operation on the socket until it would not block. events: what it waits for without TLS."""
         while True:
             try:

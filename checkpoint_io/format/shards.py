@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import Executor
 from contextlib import closing, suppress
 from functools import partial
-from typing import Generic, NamedTuple, TypeVar
+from typing import NamedTuple
 
 from msgspec.structs import replace
 
@@ -25,7 +25,6 @@ from .sidecar import (
     Manifest,
     PackedSidecar,
     Sidecar,
-    SidecarT,
     decode_manifest,
     decode_with_digest,
     new_digest,
@@ -37,11 +36,8 @@ _METADATA_BYTES_PER_RANK = 16 << 20
 """DCP's `.metadata` lists each rank's part of each tensor. This allows tens of thousands of tensors."""
 _SIDECAR = re.compile(r"__(\d{1,9})\.shard")
 
-_T = TypeVar("_T")
-_R = TypeVar("_R")
 
-
-class ReadSidecar(NamedTuple, Generic[SidecarT]):
+class ReadSidecar[SidecarT: (Sidecar, PackedSidecar)](NamedTuple):
     """An intact sidecar, with the bytes of its file and their digest."""
 
     sidecar: SidecarT
@@ -180,17 +176,19 @@ def read_uncommitted(directory: Location, save: SaveId) -> list[SaveReport]:
     ]
 
 
-def _map_in_threads(pool: Executor, threads: int, function: Callable[[_T], _R], arguments: list[_T]) -> list[_R]:
+def _map_in_threads[T, R](pool: Executor, threads: int, function: Callable[[T], R], arguments: list[T]) -> list[R]:
     """Apply `function` to the arguments in one task per thread, because a task costs more than a cached file."""
     if threads == 0:
         return [function(argument) for argument in arguments]
     share = -(-len(arguments) // threads)
     shares = [arguments[at : at + share] for at in range(0, len(arguments), share)]
-    tasks = [pool.submit(list[_R], map(function, part)) for part in shares]
+    tasks = [pool.submit(list[R], map(function, part)) for part in shares]
     return [result for task in tasks for result in task.result()]
 
 
-def _decode_verified(data: bytes, rank: int, kind: type[SidecarT]) -> ReadSidecar[SidecarT]:
+def _decode_verified[SidecarT: (Sidecar, PackedSidecar)](
+    data: bytes, rank: int, kind: type[SidecarT]
+) -> ReadSidecar[SidecarT]:
     sidecar, digest = decode_with_digest(data, kind)
     if sidecar.rank != rank:
         raise BadFormat(f"{sidecar_name(rank)} is the sidecar of rank {sidecar.rank}")

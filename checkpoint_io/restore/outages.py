@@ -8,7 +8,6 @@ import threading
 from collections.abc import Callable
 from contextlib import closing
 from time import monotonic
-from typing import TypeVar
 
 from ...protocol.host.files import OUTAGE, TRANSIENT
 from ..directory.catalog import files_of
@@ -20,10 +19,8 @@ PAUSE_S = 1.0
 OTHERS_TESTED = 16
 """A lost storage target rarely has files of only one checkpoint. But every rank makes this test in an outage."""
 
-_T = TypeVar("_T")
 
-
-def patiently(read: Callable[[], _T], limit_s: float, ended: threading.Event | None = None) -> _T:
+def patiently[T](read: Callable[[], T], limit_s: float, ended: threading.Event | None = None) -> T:
     """Repeat `read` while the storage fails, until `limit_s` have passed or `ended` is set. The rank is not hung."""
     until = monotonic() + limit_s
     ended = ended or threading.Event()

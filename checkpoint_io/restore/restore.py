@@ -22,7 +22,7 @@ from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Mapping, MutableMapping
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 
@@ -59,7 +59,6 @@ _REDISTRIBUTED = (
     *("perdure_epoch.record", "perdure_epoch.process", "perdure_own.record", "changes.options"),
 )
 """The entries of `ResumableLoader` and `RandomState`, which adapt to another world size themselves."""
-_T = TypeVar("_T")
 _Pickled = tuple[bytes, list[object], FoundShard]
 """A value's pickle, the bytes of its large arrays, and the shard that both come from."""
 
@@ -238,7 +237,7 @@ class _TierRefused(Exception):
     """The shards of a tier are intact, but they are not the ones that the job committed."""
 
 
-def _from_committed_tier(shards: Shards, attempt: Callable[[Shards, Sidecar], _T]) -> _T:
+def _from_committed_tier[T](shards: Shards, attempt: Callable[[Shards, Sidecar], T]) -> T:
     """Call `attempt` with this rank's sidecar, and again from the next tier if shards are not the committed ones."""
     while (own := shards.try_next_copy(shards.source_rank)) is not None:
         with suppress(_TierRefused):
@@ -436,7 +435,7 @@ class _Passes:
             raise Untrusted(self._shards.resume.save, [_why_untrusted(untrusted, self._shards.no_key)])
         return values
 
-    def _read(self, planned: dict[int, list[_T]], read: Callable[[FoundShard, list[_T]], None]) -> None:
+    def _read[T](self, planned: dict[int, list[T]], read: Callable[[FoundShard, list[T]], None]) -> None:
         """Do the planned reads shard by shard. Replace a bad shard with other sources, and read those too."""
         while planned:
             rank = next(iter(planned))

@@ -13,7 +13,7 @@ from collections import deque
 from collections.abc import Callable, Generator, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -32,7 +32,6 @@ _memcpy = ctypes.CDLL(None).memcpy
 _memcpy.argtypes = (ctypes.c_void_p, ctypes.c_void_p, ctypes.c_size_t)
 _memcpy.restype = ctypes.c_void_p
 
-T = TypeVar("T")
 Copy = Callable[[], object]
 
 
@@ -134,7 +133,7 @@ def _start_if_possible(thread: threading.Thread) -> None:
             raise
 
 
-def next_of(left: deque[T]) -> T | None:
+def next_of[T](left: deque[T]) -> T | None:
     try:
         return left.popleft()
     except IndexError:

@@ -10,7 +10,7 @@ process are kept across rounds.
 from collections.abc import Callable, Mapping
 from math import inf
 from time import monotonic
-from typing import Any, TypeVar
+from typing import Any
 
 from msgspec.structs import replace
 
@@ -32,7 +32,6 @@ from .schedule import Schedule
 from .sharing import NodeSharing
 from .writer_client import Outcome, Writer
 
-T = TypeVar("T")
 Flatten = Callable[[Mapping[str, Any], int], Flat]
 """Flattens a state for the shard of a rank."""
 
@@ -157,7 +156,7 @@ class Pipeline:
         if self.replicas is not None:
             self.replicas.abstain(save)
 
-    def await_writer(self, wait: Callable[[float], T], stall_s: float, total_s: float = inf) -> T:
+    def await_writer[T](self, wait: Callable[[float], T], stall_s: float, total_s: float = inf) -> T:
         """Call `wait` with a timeout until its result is true, or the writer has not advanced for `stall_s` seconds.
 
         The writer itself enforces a `save_timeout` that is a total, for each of its shards.

@@ -11,7 +11,6 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext, suppress
 from functools import partial
 from time import monotonic
-from typing import TypeVar
 from weakref import WeakValueDictionary
 
 from ...protocol.checkpoints import SaveEvent, SaveReport, ShardFailure, Tier
@@ -29,7 +28,6 @@ from ..writer.transfer import POLL_S, OnReport, Transfer
 from .buffers import describe_layout
 from .tensor_reader import TensorReader
 
-T = TypeVar("T")
 _writing: "WeakValueDictionary[tuple[str, int], threading.Lock]" = WeakValueDictionary()
 """A lock for each directory and rank. An abandoned write removes its files, whose names a rescue uses again."""
 
@@ -133,7 +131,7 @@ class StreamedShard:
         files = self._run(partial(self._write, tier), tier)
         return self._transfer.written(self._order.report(SaveEvent.WRITTEN, tier), files)
 
-    def _run(self, work: Callable[[], T], tier: Tier) -> T:
+    def _run[T](self, work: Callable[[], T], tier: Tier) -> T:
         wait = self._transfer.reporting(self._order.report(SaveEvent.PROGRESS, tier), self._send_report)
 
         def wait_paused(thread: threading.Thread) -> None:

@@ -5,13 +5,11 @@ A class that is defined in the training function is new in every round, and its 
 
 import functools
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any
 from weakref import WeakKeyDictionary
 
-Result = TypeVar("Result")
 
-
-def cache_by_class(function: Callable[[Any], Result]) -> Callable[[Any], Result]:
+def cache_by_class[Result](function: Callable[[Any], Result]) -> Callable[[Any], Result]:
     """Cache the results of a function of one class. A result must not refer to its class."""
     results: WeakKeyDictionary[type, Result] = WeakKeyDictionary()
 

@@ -11,9 +11,6 @@ name and by rank, so the result does not depend on the order of a rank's state d
 import heapq
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
-from typing import TypeVar
-
-Name = TypeVar("Name", str, bytes)
 
 
 @dataclass(frozen=True, slots=True)
@@ -25,7 +22,7 @@ class Chunk:
     ranks: tuple[int, ...]
 
 
-def _greedy(sizes: Mapping[Name, int], ranks: Iterable[int]) -> dict[Name, int]:
+def _greedy[Name: (str, bytes)](sizes: Mapping[Name, int], ranks: Iterable[int]) -> dict[Name, int]:
     loads = [(0, rank) for rank in ranks]
     heapq.heapify(loads)
     writers: dict[Name, int] = {}
@@ -36,7 +33,7 @@ def _greedy(sizes: Mapping[Name, int], ranks: Iterable[int]) -> dict[Name, int]:
     return writers
 
 
-def writers_of(held: Mapping[Name, tuple[tuple[int, ...], int]]) -> dict[Name, int]:
+def writers_of[Name: (str, bytes)](held: Mapping[Name, tuple[tuple[int, ...], int]]) -> dict[Name, int]:
     """Return the rank that writes each entry.
 
     held: for each name or checksum, the ranks that hold the data and its size in bytes.

@@ -21,11 +21,9 @@ from enum import Enum
 from importlib import import_module
 from importlib.util import find_spec
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from ...protocol.host.limited_reads import FileTooLarge
-
-_T = TypeVar("_T")
 
 ENDPOINT_VARIABLES = ("AWS_ENDPOINT", "AWS_ENDPOINT_URL", "AWS_ENDPOINT_URL_S3")
 
@@ -102,7 +100,7 @@ class StoreError(OSError):
         return f"{self.filename}: {self.strerror}" if self.filename else str(self.strerror)
 
 
-def request(root: str, url: str, send: Callable[[Any], _T], purpose: Purpose = Purpose.REQUEST) -> _T:
+def request[T](root: str, url: str, send: Callable[[Any], T], purpose: Purpose = Purpose.REQUEST) -> T:
     """Call `send` with the client of the bucket `root`. url: the subject of an error message.
 
     Raises:

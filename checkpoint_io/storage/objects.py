@@ -16,7 +16,7 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import Any, BinaryIO, TypeVar
+from typing import Any, BinaryIO
 
 from ...protocol.host.directory_trial import TRIAL, problem_of
 from ...protocol.host.files import TRANSIENT
@@ -52,7 +52,6 @@ SWAP_TRIES = 7
 FIRST_PAUSE_S = 0.1
 
 
-_T = TypeVar("_T")
 Version = dict[str, str]
 """Identifies the contents of an object, for a conditional write."""
 
@@ -98,7 +97,7 @@ class ObjectPath:
     def absolute(self) -> "ObjectPath":
         return self
 
-    def _request(self, send: Callable[[Any], _T], purpose: Purpose = Purpose.REQUEST) -> _T:
+    def _request[T](self, send: Callable[[Any], T], purpose: Purpose = Purpose.REQUEST) -> T:
         return request(self.root, str(self), send, purpose)
 
     # ---- the place --------------------------------------------------------------------------------------------

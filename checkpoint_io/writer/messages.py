@@ -9,7 +9,7 @@ Times use CLOCK_MONOTONIC, which both processes share.
 
 import os
 import socket
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 import msgspec
 
@@ -33,7 +33,6 @@ GATHER_S = 5.0
 GATHER_SHARE = 0.1
 """The wait is also limited to this fraction of `save_timeout`."""
 
-T = TypeVar("T")
 
 Value = tuple[str, KeyPath, bytes]
 """A non-tensor value: its flattened name, the keys that lead to it, and its torch.save bytes."""
@@ -398,7 +397,7 @@ def receive_reply(end: socket.socket) -> FromWriter | None:
     return cast("FromWriter", reply)
 
 
-def _receive(end: socket.socket, decoder: "msgspec.msgpack.Decoder[T]") -> tuple[T, int] | None:
+def _receive[T](end: socket.socket, decoder: "msgspec.msgpack.Decoder[T]") -> tuple[T, int] | None:
     packet, descriptors, _, _ = socket.recv_fds(end, PACKET_LIMIT, 1, socket.MSG_CMSG_CLOEXEC)
     if not packet:
         return None
@@ -421,7 +420,7 @@ def _read(descriptor: int, size: int) -> bytes:
     return data
 
 
-def _decode(decoder: "msgspec.msgpack.Decoder[T]", data: bytes) -> T:
+def _decode[T](decoder: "msgspec.msgpack.Decoder[T]", data: bytes) -> T:
     try:
         return decoder.decode(data)
     except msgspec.DecodeError as error:

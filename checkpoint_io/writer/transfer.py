@@ -5,7 +5,6 @@ from collections.abc import Callable
 from concurrent.futures import Future
 from math import inf
 from time import monotonic
-from typing import TypeVar
 
 from msgspec.structs import replace
 
@@ -15,7 +14,6 @@ from ...protocol.progress import ProgressPacer
 from .messages import WriteSave
 from .shard_file import WrittenShard
 
-T = TypeVar("T")
 POLL_S = 0.1
 
 
@@ -123,7 +121,7 @@ class Transfer:
             write_s=self.write_s,
         )
 
-    def run(self, work: Callable[[], T], wait: Callable[[threading.Thread], object]) -> T:
+    def run[T](self, work: Callable[[], T], wait: Callable[[threading.Thread], object]) -> T:
         """Run `work` in a thread, because a file system may be frozen, and wait for it while it advances.
 
         `wait` is called repeatedly, and must join the thread briefly. `work` must call `check` before it publishes

@@ -13,7 +13,7 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import partial
 from pathlib import Path
 from types import FrameType
-from typing import NoReturn, TypeVar
+from typing import NoReturn
 
 import msgspec
 from tqdm import tqdm
@@ -55,8 +55,6 @@ ACTIONS = {
     "copy": "copy a committed checkpoint to another directory, verifying it on the way",
     "export": "write the model of a checkpoint as safetensors files",
 }
-
-_Place = TypeVar("_Place", bound=Location)
 
 
 byte_progress = partial(tqdm, unit="B", unit_scale=True, disable=None, leave=False)
@@ -258,7 +256,7 @@ def location(given: str) -> Location:
     return found.absolute()
 
 
-def existing(path: _Place, named: bool) -> _Place | None:
+def existing[Place: Location](path: Place, named: bool) -> Place | None:
     """Return a directory, or None if it is missing on this host.
 
     A configured directory may be missing because the job runs on other hosts. If the user `named` it on the command

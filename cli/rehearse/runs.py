@@ -1,11 +1,8 @@
 """The records of one run of the script, from its first step to its last."""
 
 from dataclasses import dataclass, field
-from typing import TypeVar
 
 from ...worker_runtime.rehearsal.records import AnyRecord, FaultRecord, PlannedFault, RankRecord, StepRecord
-
-R = TypeVar("R", bound=RankRecord)
 
 
 @dataclass(frozen=True)
@@ -35,7 +32,7 @@ class ScriptRun:
     has_warmed_up: bool = False
     """A resume has had the pass of `warm_up_stages`."""
 
-    def of(self, kind: type[R]) -> list[R]:
+    def of[R: RankRecord](self, kind: type[R]) -> list[R]:
         """Return the records of one kind in the order of their times."""
         return sorted((each for each in self.records if isinstance(each, kind)), key=lambda each: each.time)
 

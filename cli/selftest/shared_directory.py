@@ -7,15 +7,12 @@ code. The other nodes follow the order, and leave a second file when they exit. 
 import re
 from contextlib import suppress
 from pathlib import Path
-from typing import TypeVar
 
 import msgspec
 
 from ...protocol.host.files import delete_tree, write_atomic
 from ...protocol.host.lookup import refresh_lookup
 from ...worker_runtime.selftest.cases import SelftestJob
-
-T = TypeVar("T")
 
 DEFAULT_PARENT = "perdure-runs"
 _OWN_ENTRY = re.compile(r"node-\d+\.json|order\.json|left-\d+|job-\d+(\.node-\d+\.log)?")
@@ -88,7 +85,7 @@ class SharedDirectory:
             if self.path.parent.name == DEFAULT_PARENT:
                 self.path.parent.rmdir()
 
-    def _read(self, name: str, kind: type[T]) -> T | None:
+    def _read[T](self, name: str, kind: type[T]) -> T | None:
         refresh_lookup(self.path / name)
         try:
             return msgspec.json.decode((self.path / name).read_bytes(), type=kind)

@@ -3,11 +3,8 @@
 import signal
 import time
 from collections.abc import Callable
-from typing import TypeVar
 
 from ..early_signals import hold
-
-T = TypeVar("T")
 
 POLL_S = 0.1
 
@@ -30,7 +27,7 @@ class Waiter:
     def __init__(self) -> None:
         self._signals = hold()
 
-    def until(self, poll: Callable[[], T | None], within_s: float, *, interruptible: bool = True) -> T | None:
+    def until[T](self, poll: Callable[[], T | None], within_s: float, *, interruptible: bool = True) -> T | None:
         """Return the first result of `poll` that is not None, or None after `within_s`. Raises SelftestInterrupted."""
         deadline = time.monotonic() + within_s
         while True:

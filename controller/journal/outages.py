@@ -9,7 +9,6 @@ import sys
 import time
 from collections.abc import Callable
 from pathlib import Path
-from typing import TypeVar
 
 from ...protocol.host.files import OUTAGE, UNWRITABLE
 
@@ -17,14 +16,12 @@ RETRY_S = 1.0
 IDENTITY = "identity.json"
 """The file that a job's first controller writes, and that stays for all later attempts."""
 
-_Result = TypeVar("_Result")
-
 
 class RunDirectoryOutage(Exception):
     """The run directory's file system has failed or hung for longer than the process could wait."""
 
 
-def despite_outages(operation: Callable[[], _Result], path: Path, timeout_s: float) -> _Result:
+def despite_outages[Result](operation: Callable[[], Result], path: Path, timeout_s: float) -> Result:
     """Return the result of an operation on the run directory `path`, and repeat it after each error that may pass.
 
     Raises:

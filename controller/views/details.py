@@ -7,7 +7,6 @@ unless `--round` selects a single round.
 import time
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import groupby
-from typing import TypeVar
 
 from msgspec.structs import replace
 
@@ -40,8 +39,6 @@ CHECKPOINTS = 6
 _LABEL = 11
 _HEADING = 10
 _EDGE = "| "
-
-T = TypeVar("T")
 
 
 def format_history(history: AttemptHistory, *, all_frames: bool = False) -> Iterator[str]:
@@ -173,7 +170,7 @@ class _Blocks:
             lines = [*lines[:head], f"... {gone} lines omitted, shown with --round ...", *lines[head - DETAIL_LINES :]]
         return (_EDGE + line for line in lines)
 
-    def _some(self, items: Sequence[T]) -> Sequence[T]:
+    def _some[T](self, items: Sequence[T]) -> Sequence[T]:
         return items if self._full else items[:OTHERS]
 
     # ---- the root cause ---------------------------------------------------------------------------------------

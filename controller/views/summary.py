@@ -1,7 +1,6 @@
 """The summary with which `perdure inspect` starts: the job's end, its incidents, failing nodes and goodput."""
 
 from collections.abc import Iterable, Iterator, Sequence, Sized
-from typing import TypeVar
 
 from rich.console import Console, ConsoleOptions, Group, RenderableType, RenderResult
 from rich.text import Text
@@ -29,9 +28,6 @@ INCIDENTS, RESTARTS, RESUMES, REQUESTS, GAPS = 40, 10, 5, 10, 5
 """The summary shows at most the last this many of each, unless it is complete."""
 
 
-T = TypeVar("T")
-
-
 class _Paragraphs:
     """An indented list of labels and texts, which wrap between words and outside commands."""
 
@@ -48,7 +44,7 @@ class _Paragraphs:
 
 
 def summary(model: JobModel, *, is_complete: bool = False) -> RenderableType:
-    def last(items: Sequence[T], count: int) -> Sequence[T]:
+    def last[T](items: Sequence[T], count: int) -> Sequence[T]:
         return items if is_complete else items[-count:]
 
     parts = list(_head(model))

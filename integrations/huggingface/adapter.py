@@ -11,7 +11,7 @@ import dataclasses
 import inspect
 import json
 import time
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from functools import cache, lru_cache, partial
 from importlib import import_module
 from itertools import chain
@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import Any
 
 from ...protocol.patching.patches import Call
-from ...worker_runtime.training.boundary.training import FrameworkRound, Main, SavedProgress, resilient_main
+from ...worker_runtime.training.boundary.training import FrameworkRound, SavedProgress, resilient_main
 from ...worker_runtime.training.boundary.updates import LongWork, StateParts
 from ...worker_runtime.training.data.resizing import read_entry
 from ...worker_runtime.training.runtime_notes import is_placeholder
@@ -49,7 +49,7 @@ OPTIONAL_INTERNALS = ("_initial_global_step", "_total_train_tokens")
 """The totals that only newer versions of transformers have, or only TRL's trainers."""
 
 
-def resilient(function: Main | None = None, /, *, rescue: bool = True, **hooks: Any) -> Main:
+def resilient[Main: Callable[..., Any]](function: Main | None = None, /, *, rescue: bool = True, **hooks: Any) -> Main:
     """Decorate the function that builds a `Trainer` and calls `train`, so that the training survives faults.
 
     Args:

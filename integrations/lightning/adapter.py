@@ -30,7 +30,7 @@ from ...protocol.patching.internals import UnsupportedVersion
 from ...protocol.patching.patches import Patches, fields_of, ignored
 from ...worker_runtime.training.boundary import files
 from ...worker_runtime.training.boundary.checkpoint_record import Committed
-from ...worker_runtime.training.boundary.training import FrameworkRound, Main, SavedProgress, SavedValue, resilient_main
+from ...worker_runtime.training.boundary.training import FrameworkRound, SavedProgress, SavedValue, resilient_main
 from ...worker_runtime.training.boundary.updates import LongWork, StateParts, UnrecordableState
 from ...worker_runtime.training.data.dealing import length_of
 from ...worker_runtime.training.data.histories import LoaderHistories
@@ -80,7 +80,7 @@ COUNTS_OF_BATCHES = ("accumulate_grad_batches", "val_check_interval", "limit_tra
 """The trainer's options that count micro-batches if they are integers, and so change with the accumulation."""
 
 
-def resilient(function: Main | None = None, /, *, rescue: bool = True, **hooks: Any) -> Main:
+def resilient[Main: Callable[..., Any]](function: Main | None = None, /, *, rescue: bool = True, **hooks: Any) -> Main:
     """Decorate the function that builds a `Trainer` and calls `fit`, so that the training survives faults.
 
     Args:

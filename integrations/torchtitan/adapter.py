@@ -5,6 +5,7 @@ The step boundary is the call of `should_continue_training`, which follows the f
 
 import logging
 import os
+from collections.abc import Callable
 from functools import partial
 from importlib import import_module
 from inspect import isgenerator
@@ -14,7 +15,7 @@ import torch.distributed as dist
 
 from ...protocol.frameworks import FRAMEWORKS, inexact_version
 from ...protocol.patching.patches import Patches, attribute, imported_value
-from ...worker_runtime.training.boundary.training import FrameworkRound, Main, resilient_main
+from ...worker_runtime.training.boundary.training import FrameworkRound, resilient_main
 from ...worker_runtime.training.boundary.updates import LongWork, RecordedState, StateParts
 from ...worker_runtime.training.data.resizing import GlobalBatch, WorldSizeMismatch, read_entry
 from ...worker_runtime.training.job_requests import report_detail
@@ -32,7 +33,7 @@ GRAPH_OPTIONS = ("enable_cuda_graph", "enable_accelerator_graph")
 """The option of `optim` that captures the update in a graph, in the versions 0.4 and 0.5."""
 
 
-def resilient(function: Main | None = None, /, *, rescue: bool = True, **hooks: Any) -> Main:
+def resilient[Main: Callable[..., Any]](function: Main | None = None, /, *, rescue: bool = True, **hooks: Any) -> Main:
     """Decorate torchtitan's `main`, or a function that builds a `Trainer` and trains, so that it survives faults.
 
     Args:

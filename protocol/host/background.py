@@ -2,12 +2,9 @@
 
 from collections.abc import Callable
 from threading import Thread
-from typing import TypeVarTuple
-
-Arguments = TypeVarTuple("Arguments")
 
 
-def start_thread(name: str, function: Callable[[*Arguments], object], *arguments: *Arguments) -> Thread:
+def start_thread[*Arguments](name: str, function: Callable[[*Arguments], object], *arguments: *Arguments) -> Thread:
     """Call `function` in a new daemon thread.
 
     Raises RuntimeError at the limit of threads, and while the interpreter exits. A caller that must find the thread

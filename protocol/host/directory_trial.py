@@ -6,11 +6,8 @@ import secrets
 import threading
 from collections.abc import Callable
 from pathlib import Path
-from typing import TypeVar
 
 from .files import OUTAGE, TRASH, UNWRITABLE, delete_tree, remove_file, sync_directory, write_all
-
-T = TypeVar("T")
 
 TRIAL = f"{TRASH}trial-"
 """Name prefix of the test files. If a check is killed, the next cleanup of the directory deletes them."""
@@ -123,7 +120,7 @@ def _try_commit(directory: Path) -> str | None:
     return ""
 
 
-def within(seconds: float, trial: Callable[[], T], late: T) -> T:
+def within[T](seconds: float, trial: Callable[[], T], late: T) -> T:
     """Run `trial` in a thread and return its result. After `seconds`, abandon the thread and return `late`."""
     result: list[T] = []
     thread = threading.Thread(target=lambda: result.append(trial()), name="perdure-trial", daemon=True)

@@ -1,13 +1,9 @@
 """Groups values by a key. Unlike `itertools.groupby`, this needs no sorted input."""
 
 from collections.abc import Iterable
-from typing import TypeVar
-
-K = TypeVar("K")
-V = TypeVar("V")
 
 
-def grouped(pairs: Iterable[tuple[K, V]]) -> dict[K, list[V]]:
+def grouped[K, V](pairs: Iterable[tuple[K, V]]) -> dict[K, list[V]]:
     """Return the values of each key in `pairs`. Keys and values keep the order in which they occur."""
     groups: dict[K, list[V]] = {}
     for key, value in pairs:

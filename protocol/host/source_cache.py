@@ -12,7 +12,7 @@ import threading
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
-from typing import Concatenate, Generic, ParamSpec, TypeVar
+from typing import Concatenate
 
 import msgspec
 
@@ -32,11 +32,8 @@ _DIGEST_BYTES = 32
 
 _is_frozen = threading.Event()
 
-P = ParamSpec("P")
-T = TypeVar("T")
 
-
-class SourceCache(Generic[P, T]):
+class SourceCache[**P, T]:
     """The results of one analysis. As a context manager, it stores new results at the end of the block.
 
     Args:

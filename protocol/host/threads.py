@@ -3,10 +3,6 @@
 import threading
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
-from typing import ParamSpec, TypeVar
-
-P = ParamSpec("P")
-T = TypeVar("T")
 
 
 class InlineFallbackExecutor(ThreadPoolExecutor):
@@ -15,7 +11,7 @@ class InlineFallbackExecutor(ThreadPoolExecutor):
     That happens during interpreter shutdown, when the script's last checkpoint may still be in progress.
     """
 
-    def submit(self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
+    def submit[**P, T](self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
         done = Future[T]()
         taken = threading.Lock()
 

@@ -7,12 +7,9 @@ records a gap, the ranks' files log a warning, and the console spills to disk fi
 import threading
 from collections import deque
 from collections.abc import Callable
-from typing import Generic, TypeVar
-
-T = TypeVar("T")
 
 
-class WriteQueue(Generic[T]):
+class WriteQueue[T]:
     """Items with their sizes in bytes, and the thread that writes them. Any thread may call the methods."""
 
     def __init__(self, name: str, capacity: int, write_all: Callable[[], None]) -> None:

@@ -11,7 +11,7 @@ integers beyond 64 bits are clamped, and oversized strings are cut in the middle
 """
 
 from itertools import chain
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 import msgspec
 
@@ -27,9 +27,6 @@ _ENVELOPE_LIMIT = 1024
 _BODY_LIMIT = MESSAGE_LIMIT - _ENVELOPE_LIMIT
 _TEXT_LIMITS = (1 << 30, 8192, 2048, 512)
 """The maximum string length for each successive attempt to fit a message."""
-
-
-T = TypeVar("T")
 
 
 class BadMessage(ValueError):
@@ -138,7 +135,7 @@ def _encode(message: object, limit: int) -> bytes:
     )
 
 
-def _decode(decoder: "msgspec.msgpack.Decoder[T]", data: msgspec.Raw | bytes, limit: int) -> T:
+def _decode[T](decoder: "msgspec.msgpack.Decoder[T]", data: msgspec.Raw | bytes, limit: int) -> T:
     length = len(data)
     if length > limit:
         raise BadMessage(f"{length} bytes, at most {limit} are allowed")

@@ -7,7 +7,7 @@ Only the fields in `_TEXTS` change. The others may be paths or names on which th
 """
 
 from collections.abc import Collection
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 import msgspec
 from msgspec.structs import replace
@@ -15,8 +15,6 @@ from msgspec.structs import replace
 from ..error_texts import signs_in
 from ..faults import Fault
 from ..host.credentials import masked_text
-
-T = TypeVar("T")
 
 _TEXTS = frozenset(
     {
@@ -26,7 +24,7 @@ _TEXTS = frozenset(
 )  # fmt: skip
 
 
-def masked(report: T, secrets: Collection[str]) -> T:
+def masked[T](report: T, secrets: Collection[str]) -> T:
     """Return `report` without these values and the secrets of URLs. A fault keeps what its whole message shows."""
     if type(report) is tuple:
         return cast(T, tuple(masked(item, secrets) for item in cast("tuple[Any, ...]", report)))

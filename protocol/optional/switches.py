@@ -18,14 +18,10 @@ Deliberate errors and interrupts pass every guard. The process's `Handler` decid
 import warnings
 from collections.abc import Callable, Collection
 from functools import wraps
-from typing import ClassVar, ParamSpec, TypeVar
+from typing import ClassVar
 
 from ..errors import is_deliberate
 from .parts import PARTS, OptionalPart, PartFailure
-
-P = ParamSpec("P")
-R = TypeVar("R")
-D = TypeVar("D")
 
 
 class Handler:
@@ -93,15 +89,15 @@ class Switch:
     def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> bool:
         return error is not None and self.absorb(error)
 
-    def local(self, default: D = None) -> Callable[[Callable[P, R]], Callable[P, R | D]]:
+    def local[D, **P, R](self, default: D = None) -> Callable[[Callable[P, R]], Callable[P, R | D]]:
         """Return a decorator; see the table above. default: the result of a call that is skipped or fails."""
         return self._in_place(default, may_skip=True)
 
-    def tolerant(self, default: D = None) -> Callable[[Callable[P, R]], Callable[P, R | D]]:
+    def tolerant[D, **P, R](self, default: D = None) -> Callable[[Callable[P, R]], Callable[P, R | D]]:
         """Return a decorator; see the table above. default: the result of a call that fails."""
         return self._in_place(default, may_skip=False)
 
-    def _in_place(self, default: D, *, may_skip: bool) -> Callable[[Callable[P, R]], Callable[P, R | D]]:
+    def _in_place[D, **P, R](self, default: D, *, may_skip: bool) -> Callable[[Callable[P, R]], Callable[P, R | D]]:
         def decorate(function: Callable[P, R]) -> Callable[P, R | D]:
             @wraps(function)
             def guarded(*args: P.args, **kwargs: P.kwargs) -> R | D:
@@ -118,7 +114,7 @@ class Switch:
 
         return decorate
 
-    def shared(self, default: D = None) -> Callable[[Callable[P, R]], Callable[P, R | D]]:
+    def shared[D, **P, R](self, default: D = None) -> Callable[[Callable[P, R]], Callable[P, R | D]]:
         """Return a decorator for the main thread. default: the result of a call that is skipped, or follows a round."""
 
         def decorate(function: Callable[P, R]) -> Callable[P, R | D]:

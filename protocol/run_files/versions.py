@@ -5,11 +5,8 @@ version, because readers ignore unknown keys. Any other change raises it.
 """
 
 from pathlib import Path
-from typing import TypeVar
 
 import msgspec
-
-T = TypeVar("T")
 
 HISTORY_VERSION = 1
 """The version in the first line of each history file."""
@@ -29,7 +26,7 @@ class _Versioned(msgspec.Struct):
     version: int = 1
 
 
-def decode_versioned(data: bytes, kind: type[T], source: Path | str, known: int = 1) -> T:
+def decode_versioned[T](data: bytes, kind: type[T], source: Path | str, known: int = 1) -> T:
     """Decode the JSON `data` of the file `source`. Raises NewerFormat above version `known`, or else MsgspecError."""
     found = msgspec.json.decode(data, type=_Versioned).version
     if found > known:

@@ -10,9 +10,6 @@ Sequence numbers are per session, which is one connection of an agent. `reset` s
 
 from collections import deque
 from math import inf
-from typing import Generic, TypeVar
-
-T = TypeVar("T")
 
 LIMIT = 10_000
 """Maximum number of unacknowledged messages in a queue."""
@@ -101,7 +98,7 @@ class ReliableQueue:
         return bodies
 
 
-class LatestQueue(Generic[T]):
+class LatestQueue[T]:
     """A send queue that delivers only the newest message. The receiver uses an unordered `ReceiveWindow`."""
 
     __slots__ = ("_first_s", "_wait_s", "deadline", "order", "seq")

@@ -8,7 +8,7 @@ import contextlib
 import secrets
 from abc import ABC, abstractmethod
 from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
-from typing import Any, Generic, Self, TypeVar
+from typing import Any, Self
 
 import trio
 import zmq
@@ -19,10 +19,8 @@ from .wire import end_context, new_context, set_common_options
 BATCH = 1000
 """Maximum number of frames received per batch."""
 
-EventT = TypeVar("EventT")
 
-
-class MonitoredSocket(ABC, Generic[EventT]):
+class MonitoredSocket[EventT](ABC):
     """A socket with connection events. Use it inside `async with socket.running():`, or while a task runs `run`."""
 
     def __init__(self, kind: int, context: "zmq.Context[Any] | None" = None) -> None:

@@ -8,7 +8,6 @@ import subprocess
 import sys
 import time
 from pathlib import Path
-from typing import TypeVar
 
 from perdure.protocol.checkpoints import NO_ORDERS, ControllerTerm, DaemonOrders, JobIdentity, SaveReport
 from perdure.protocol.host.process_id import this_process
@@ -30,7 +29,6 @@ from ..warm import LightPopen
 
 LENGTH = struct.Struct("!I")
 END_S = 10.0
-M = TypeVar("M", FoundSaves, SaveReports, LogLine)
 
 
 class DaemonProcess:
@@ -86,7 +84,7 @@ class DaemonProcess:
         self.send(FinishDaemon(within_s))
         return self.process.wait(END_S + within_s)
 
-    def wait_for_message(self, kind: type[M], within_s: float = 20.0) -> M:
+    def wait_for_message[M: (FoundSaves, SaveReports, LogLine)](self, kind: type[M], within_s: float = 20.0) -> M:
         """Return the next message of this type. Other messages are kept for later."""
         until = time.monotonic() + within_s
         at = 0

@@ -27,7 +27,7 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from perdure.checkpoint_io.format.side_files import RUN_VALUES
 
@@ -38,7 +38,6 @@ from .processes import Key, command_of, is_zombie, kill_all_with, lives, process
 KITS = Path(__file__).parent
 """The directory of the modules that test trainers import."""
 
-T = TypeVar("T")
 
 DEADLINE_S = 120.0
 LOOK_S = 0.005
@@ -427,7 +426,7 @@ class Job:
         """Assert that the job had exactly the rounds 0 .. count - 1."""
         assert sorted(self.rounds()) == list(range(count)), self._explain(f"rounds {sorted(self.rounds())}")
 
-    def wait_for(self, condition: Callable[[], T | None], what: str, deadline_s: float = DEADLINE_S) -> T:
+    def wait_for[T](self, condition: Callable[[], T | None], what: str, deadline_s: float = DEADLINE_S) -> T:
         """Wait until `condition` returns a true value, and return it. Fail if the job ends first."""
         end = time.monotonic() + deadline_s
         while True:

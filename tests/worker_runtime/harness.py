@@ -9,7 +9,6 @@ import sys
 import textwrap
 import time
 from collections.abc import Iterator
-from typing import TypeVar
 
 import msgspec
 
@@ -33,7 +32,6 @@ from perdure.worker_runtime.shared.beat_page import BeatPage
 
 from ..warm import LightPopen, WarmPopen
 
-M = TypeVar("M")
 DEADLINE_S = 120.0
 NO_LIMITS = Settings(soft_timeout=OFF, hard_timeout=OFF)
 
@@ -110,7 +108,7 @@ class Rank:
             elif not isinstance(message, RiskReport):
                 return message
 
-    def expect(self, kind: type[M], deadline_s: float = DEADLINE_S) -> M:
+    def expect[M](self, kind: type[M], deadline_s: float = DEADLINE_S) -> M:
         message = self.receive(deadline_s)
         assert isinstance(message, kind), message
         return message

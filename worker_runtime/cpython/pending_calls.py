@@ -3,9 +3,6 @@
 import ctypes
 import operator
 from collections.abc import Callable, Iterator
-from typing import Generic, TypeVar
-
-T = TypeVar("T")
 
 SET_INTERRUPT = ctypes.cast(ctypes.pythonapi.PyErr_SetInterruptEx, ctypes.c_void_p)
 ADD_PENDING_CALL = ctypes.pythonapi.Py_AddPendingCall
@@ -33,7 +30,7 @@ def has_run_python() -> bool:
     return True
 
 
-class MainThreadQuery(Generic[T]):
+class MainThreadQuery[T]:
     """Lets another thread read a thread-local value of the main thread. Keep it in a global, as with the semaphore.
 
     The main thread gets no Python frame for that, so no signal handler raises there and no compiler traces it.

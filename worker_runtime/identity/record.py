@@ -18,7 +18,7 @@ from contextlib import suppress
 from datetime import datetime
 from fnmatch import filter as matching
 from functools import cached_property
-from typing import Any, TypeVar
+from typing import Any
 
 from ...checkpoint_io.directory.training_file import lists_framework_checkpoints
 from ...checkpoint_io.format.side_files import RUN_VALUES
@@ -28,8 +28,6 @@ from ...protocol.host.notes import Warn
 from ...protocol.messages.agent_rank import Enter
 from ...protocol.patching.patches import PERMANENT
 from ...protocol.training import start_time_of, training_id_of
-
-T = TypeVar("T")
 
 DIRECTORY = RUN_VALUES
 FORMAT = 1
@@ -58,7 +56,7 @@ class RunRecord:
         first = datetime.fromtimestamp(seconds) if seconds else datetime.now()
         return datetime.fromisoformat(self.value("began", first.isoformat))
 
-    def value(self, key: str, create: Callable[[], T]) -> T:
+    def value[T](self, key: str, create: Callable[[], T]) -> T:
         """Return the run's value for `key`. If there is none yet, `create` returns it."""
         stored = self.get(key)
         return self.put(key, create()) if stored is None else stored
@@ -77,7 +75,7 @@ class RunRecord:
                 self._warn_of(error)
         return self._values.get(key)
 
-    def put(self, key: str, value: T, *, replace: bool = False) -> T:
+    def put[T](self, key: str, value: T, *, replace: bool = False) -> T:
         """Store `value` and return it. Unless `replace` is set, a value that another rank has stored first wins."""
         data = json.dumps({"format": FORMAT, "key": key, "value": value}).encode() + b"\n"
         is_first = True
@@ -108,7 +106,7 @@ class RunRecord:
                     storage(copy / file.name).write(storage(file).read_limited(), replace=False)
         return True
 
-    def _patiently(self, request: Callable[[], T]) -> T:
+    def _patiently[T](self, request: Callable[[], T]) -> T:
         return patiently(request, self._enter.settings.save_timeout)
 
     def _path(self, key: str) -> Location:

@@ -9,7 +9,7 @@ import os
 import sys
 from collections.abc import Callable, Generator, Sequence
 from contextlib import contextmanager
-from typing import Any, Concatenate, NamedTuple, NoReturn, ParamSpec, TypeVar, overload
+from typing import Any, Concatenate, NamedTuple, NoReturn, overload
 
 from msgspec.structs import replace
 
@@ -46,10 +46,6 @@ from .round import Round, RoundFunction, end_round, scope_of
 from .round_run import Hooks, RankRuntime, RoundRun
 from .training_function import TrainingFunction
 
-P = ParamSpec("P")
-S = TypeVar("S")
-T = TypeVar("T")
-
 
 class Caller(NamedTuple):
     """What the script around a resilient function assumes. See `Ready` for the fields."""
@@ -66,11 +62,13 @@ class SpareDismissed(BaseException):
 
 
 @overload
-def resilient(function: Callable[Concatenate[Round, P], T], /) -> Callable[P, T | None]: ...
+def resilient[**P, T](function: Callable[Concatenate[Round, P], T], /) -> Callable[P, T | None]: ...
 @overload
-def resilient(function: Callable[Concatenate[S, Round, P], T], /) -> Callable[Concatenate[S, P], T | None]: ...
+def resilient[S, **P, T](
+    function: Callable[Concatenate[S, Round, P], T], /
+) -> Callable[Concatenate[S, P], T | None]: ...
 @overload
-def resilient(
+def resilient[**P, T](
     *, abort: Sequence[Hook] = ..., finalize: Sequence[Hook] = ..., health_check: Sequence[Hook] = ...
 ) -> Callable[[Callable[Concatenate[Round, P], T]], Callable[P, T | None]]: ...
 def resilient(
@@ -136,7 +134,7 @@ def resilient(
     return _resilient(given, hooks, Caller())
 
 
-def restartable(function: Callable[..., T]) -> Callable[..., T | None]:
+def restartable[T](function: Callable[..., T]) -> Callable[..., T | None]:
     """Like `resilient`, for code that was not written to run twice in a process: each round gets new processes."""
     return _resilient(function, Hooks((), (), (), reuses_process=False), Caller())
 

@@ -26,7 +26,7 @@ All methods are for the main thread. A rank imports this module before it has to
 
 import enum
 from collections.abc import Callable, Mapping
-from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, TypeVar, cast
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, cast
 
 from ...checkpoint_io.save_plan import SavePlan, SaveReason
 from ...protocol.checkpoints import SaveId, Tier
@@ -44,8 +44,6 @@ if TYPE_CHECKING:
     from ...checkpoint_io.api.checkpointer import Checkpointer
     from .rescue.updates import Updates
     from .vote.vote import Tally, Vote
-
-Source = TypeVar("Source", contravariant=True)
 
 
 class Boundaries(enum.Enum):
@@ -154,7 +152,7 @@ class Savable(NamedTuple):
     allows_standbys: bool
 
 
-class DeclaredLoop(Protocol[Source]):
+class DeclaredLoop[Source](Protocol):
     """What `StepCycle.end_step` leaves to a loop. `source` is the loop's own view of its framework's state."""
 
     @property
@@ -266,7 +264,7 @@ class StepCycle:
             self.updates.turn_off()
             self._agree(step, None)
 
-    def end_step(self, step: int, loop: DeclaredLoop[Source], source: Source, *, is_last: bool = False) -> bool:
+    def end_step[Source](self, step: int, loop: DeclaredLoop[Source], source: Source, *, is_last: bool = False) -> bool:
         """Do all that follows a step, at its boundary. Return whether all ranks stop here.
 
         Megatron keeps its own schedule, so perdure's writer saves around this call (`megatron/after_step.py`). Before

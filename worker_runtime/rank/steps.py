@@ -6,15 +6,13 @@ runtime loads it by name at its first use.
 
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack
-from typing import Any, Protocol, TypeVar
-
-Batch = TypeVar("Batch", covariant=True)
+from typing import Any, Protocol
 
 STEPS = "perdure.worker_runtime.training.loop.steps:TrainingLoop"
 EPOCHS = "perdure.worker_runtime.training.loop.epochs:EpochLoop"
 
 
-class Steps(Protocol[Batch]):
+class Steps[Batch](Protocol):
     """The training loop that `steps` and `epochs` return. Iterate over it once, with a `for` statement.
 
     Example:

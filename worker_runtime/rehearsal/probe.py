@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 from inspect import CO_GENERATOR
 from pathlib import Path
 from types import CodeType, FrameType
-from typing import Any, NoReturn, TypeVar, cast
+from typing import Any, NoReturn, cast
 
 import msgspec
 
@@ -44,8 +44,6 @@ from .records import (
 from .source import loop_lines
 from .tracing import OURS, LineTracer, running_frames
 from .variables import LoopCall, add_variables
-
-T = TypeVar("T")
 
 NO_RESTORE = Problem(
     "the script does not restore its state through perdure, and its own checkpoints cannot be redirected",
@@ -147,7 +145,7 @@ class RankProbe:
             if len(now.unreported) > self._plan.steps:
                 self._end(problem=NO_PING)
 
-    def run_save(self, save: Callable[[], T]) -> T:
+    def run_save[T](self, save: Callable[[], T]) -> T:
         """Call `save`, which saves or defers one checkpoint, and return its result."""
         now = self._now
         if now.is_saving:  # a framework's save calls the checkpointer

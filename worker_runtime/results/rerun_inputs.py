@@ -3,7 +3,6 @@
 from collections import UserDict
 from collections.abc import Iterable, Iterator, Sequence
 from copy import copy
-from typing import Generic, TypeVar
 
 import torch
 from torch import Tensor, nn
@@ -12,8 +11,6 @@ from ...checkpoint_io.random_state import RandomStates, get_random, set_random
 from ...checkpoint_io.state.kinds import nested_entries
 from ...protocol.errors import PerdureError
 from .device import gpus_of
-
-T = TypeVar("T")
 
 MAIN_GRAD = "main_grad"
 """The attribute in which Megatron-LM and Transformer Engine accumulate a parameter's gradients."""
@@ -34,7 +31,7 @@ def check_modules(call: str, modules: Sequence[object]) -> None:
         raise CannotReplay(f"{call} takes the model as a torch.nn.Module, not {given[0] if given else 'nothing'}")
 
 
-class Batches(Generic[T]):
+class Batches[T]:
     """An iterator over the batches of one step, which yields the same batches again after `rewind`."""
 
     def __init__(self, data: Iterator[T], gpus: Sequence[torch.device] | None = None) -> None:

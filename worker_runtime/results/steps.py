@@ -17,7 +17,7 @@ from contextlib import contextmanager, nullcontext
 from dataclasses import replace
 from functools import partial
 from math import nan
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 import torch
 from torch import Tensor, nn
@@ -43,8 +43,6 @@ from .rerun_comparison import PeriodicReruns
 from .rerun_inputs import Batches, CannotReplay, Conditions
 from .signature import local_part
 from .step_faults import StepFaults
-
-T = TypeVar("T")
 
 FIRST_STEPS = 3
 """Number of steps at the start of a round that are checked for gradients left over from the previous step."""
@@ -111,7 +109,7 @@ class CheckedSteps:
         self.in_doubt = False
         """Whether a result of the current step was rejected in an earlier round."""
 
-    def replay(self, step: int, data: Iterator[T], modules: tuple[nn.Module, ...]) -> Generator[Iterator[T]]:
+    def replay[T](self, step: int, data: Iterator[T], modules: tuple[nn.Module, ...]) -> Generator[Iterator[T]]:
         """Yield the batches of `step` once for each run of the step."""
         conditions = Conditions(modules)
         batches = Batches(data, conditions.gpus)

@@ -2,7 +2,7 @@
 
 from collections import defaultdict
 from collections.abc import Callable, Iterator
-from typing import TYPE_CHECKING, ClassVar, TypeVar
+from typing import TYPE_CHECKING, ClassVar
 
 from ...protocol.control.chaos import StepFaultReport
 from ...protocol.host.notes import Note, described
@@ -19,8 +19,6 @@ if TYPE_CHECKING:
     from .determinism import Determinism
     from .parameters import ParameterHashes
     from .steps import CheckedSteps
-
-T = TypeVar("T")
 
 
 class Results:
@@ -91,7 +89,7 @@ class Results:
             self._note("info", str(self._determinism))
         self._steps = self._determinism = None
 
-    def run(self, step: int, data: Iterator[T], modules: "tuple[nn.Module, ...]") -> Iterator[Iterator[T]]:
+    def run[T](self, step: int, data: Iterator[T], modules: "tuple[nn.Module, ...]") -> Iterator[Iterator[T]]:
         """Yield the batches of `step` once for each run of the step."""
         from .rerun_inputs import check_modules
 
@@ -99,7 +97,7 @@ class Results:
         runs = iter((data,)) if self._settings.rerun_mode == "disabled" else self.steps().replay(step, data, modules)
         return self.compared(step, modules, runs)
 
-    def compared(self, step: int, modules: "tuple[nn.Module, ...]", runs: Iterator[T]) -> Iterator[T]:
+    def compared[T](self, step: int, modules: "tuple[nn.Module, ...]", runs: Iterator[T]) -> Iterator[T]:
         """Yield from `runs`, then report the hash of the parameters before the optimizer step, if it is due."""
         yield from runs
         if self._every is None or not modules:

@@ -16,7 +16,7 @@ from functools import cache, wraps
 from pathlib import Path
 from threading import get_ident, main_thread
 from time import monotonic, sleep
-from typing import TYPE_CHECKING, Any, ClassVar, Concatenate, NamedTuple, ParamSpec
+from typing import TYPE_CHECKING, Any, ClassVar, Concatenate, NamedTuple
 
 from msgspec.structs import replace
 from xxhash import xxh3_64_intdigest
@@ -39,7 +39,6 @@ from .setup_files import SETUP_FILES
 if TYPE_CHECKING:
     from .recorder import Draft, Recorder
 
-P = ParamSpec("P")
 
 TEXT_LIMIT = 1000
 PATHS_REPORTED = 8
@@ -65,7 +64,7 @@ class _Followed(NamedTuple):
     state: dict[str, int]
 
 
-def _guarded(method: "Callable[Concatenate[RoundCheck, P], None]") -> "Callable[Concatenate[RoundCheck, P], None]":
+def _guarded[**P](method: "Callable[Concatenate[RoundCheck, P], None]") -> "Callable[Concatenate[RoundCheck, P], None]":
     """Run a method only in the main thread of a running round. Doubts are reported even once the check is off."""
 
     @wraps(method)

@@ -1,14 +1,13 @@
 """What the ranks of a self-test report, and how the job's JSON-lines files are read while they grow."""
 
 from pathlib import Path
-from typing import Generic, Literal, TypeVar
+from typing import Literal
 
 import msgspec
 
 RECORDS_NAME = "selftest.jsonl"
 LOG_NAME = "perdure.jsonl"
 
-T = TypeVar("T")
 
 TrialPhase = Literal["ready", "armed", "trained"]
 """When the ranks report.
@@ -60,7 +59,7 @@ class LoggedEvent(msgspec.Struct, frozen=True):
     cause: str | None = None
 
 
-class JsonLines(Generic[T]):
+class JsonLines[T]:
     """Follows a file that has one JSON object on each line."""
 
     def __init__(self, path: Path, kind: type[T]) -> None:

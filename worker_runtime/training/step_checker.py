@@ -1,7 +1,6 @@
 """`StepChecker`: step reruns for a framework that has its own rerun loop, mode and checks."""
 
 from collections.abc import Callable, Iterator, Sequence
-from typing import TypeVar
 
 import torch
 
@@ -13,8 +12,6 @@ from ..results.rerun_inputs import Batches, Conditions, check_modules
 from ..results.steps import CPU, Inputs
 from ..results.validation import Results
 from ..shared.stderr import print_line
-
-T = TypeVar("T")
 
 
 class StepChecker:
@@ -54,7 +51,7 @@ class StepChecker:
         return Results.present or self._outside
 
     @staticmethod
-    def record(data: Iterator[T]) -> Batches[T]:
+    def record[T](data: Iterator[T]) -> Batches[T]:
         """Return an iterator over `data` for one step, which `runs` can rewind."""
         return Batches(data)
 

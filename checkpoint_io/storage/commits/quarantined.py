@@ -8,17 +8,16 @@ deletion to the next one.
 
 from collections.abc import Mapping
 from pathlib import Path
-from typing import TypeVar
 
 from ...format.marks import QUARANTINED as QUARANTINED
 from ..objects import ObjectPath
 
 QUARANTINED_KEPT = 2
 
-_Directory = TypeVar("_Directory", Path, ObjectPath)
 
-
-def beyond_limit(marked_at: Mapping[_Directory, float], just_marked: _Directory) -> list[_Directory]:
+def beyond_limit[Directory: (Path, ObjectPath)](
+    marked_at: Mapping[Directory, float], just_marked: Directory
+) -> list[Directory]:
     """Return the quarantined directories to delete, given when each was marked. Clocks may differ between nodes."""
     oldest_first = sorted(marked_at, key=lambda directory: (directory == just_marked, marked_at[directory], directory))
     return oldest_first[:-QUARANTINED_KEPT]

@@ -13,7 +13,6 @@ import random
 from collections.abc import Callable
 from contextlib import suppress
 from itertools import islice
-from typing import TypeVar, TypeVarTuple
 
 import trio
 
@@ -41,13 +40,11 @@ STORAGE_S = 20.0
 RETRY_S = 30.0
 """The pause after a failure to read or write the run directory."""
 
-T = TypeVar("T")
-Arguments = TypeVarTuple("Arguments")
 
 _RANDOM = random.Random()
 
 
-async def in_time(function: Callable[[*Arguments], T], *arguments: *Arguments) -> T:
+async def in_time[*Arguments, T](function: Callable[[*Arguments], T], *arguments: *Arguments) -> T:
     """Call a function that uses a file system. Raises TimeoutError, which is an OSError, after STORAGE_S."""
     with trio.move_on_after(STORAGE_S):
         return await run_abandonable(function, *arguments)

@@ -15,14 +15,11 @@ import signal
 from collections.abc import Callable, Iterable
 from concurrent.futures import Future
 from contextlib import suppress
-from typing import TypeVar
 
 import trio
 
 from ....protocol.host.background import start_thread
 from .reaper import holding_back_reaper, register_child, release_child, unregistered_children_of
-
-T = TypeVar("T")
 
 USUAL_START_S = 1.0
 """A cancellation waits this long for a start, so that the caller normally gets the process and can end it in order."""
@@ -39,7 +36,7 @@ class _Starter:
             raise OSError(errno.EAGAIN, os.strerror(errno.EAGAIN)) from None
         self.thread_id = thread.native_id or 0
 
-    def submit(self, function: Callable[[], T]) -> tuple[Future[T], trio.Event]:
+    def submit[T](self, function: Callable[[], T]) -> tuple[Future[T], trio.Event]:
         """Queue a call. Return its future, and an event that is set once that is done."""
         future = Future[T]()
         done = trio.Event()
@@ -60,7 +57,7 @@ class _Starter:
             self._calls.get()()
 
 
-def _call(function: Callable[[], T], future: Future[T], mask: Iterable[int]) -> None:
+def _call[T](function: Callable[[], T], future: Future[T], mask: Iterable[int]) -> None:
     if not future.set_running_or_notify_cancel():
         return
     signal.pthread_sigmask(signal.SIG_SETMASK, mask)  # a child inherits the mask of the thread that starts it
@@ -74,7 +71,7 @@ _starter = functools.cache(_Starter)
 os.register_at_fork(after_in_child=_starter.cache_clear)
 
 
-async def look_up(function: Callable[[], T]) -> T:
+async def look_up[T](function: Callable[[], T]) -> T:
     """Return the result of a function that reads the files of a process that is about to start."""
     future, done = _starter().submit(function)
     try:

@@ -34,7 +34,7 @@ from inspect import currentframe
 from math import inf
 from time import monotonic
 from types import FrameType
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from ....checkpoint_io.collective_errors import check_collectives
 from ...collectives.devices import await_queued_work, devices_with_context
@@ -45,9 +45,6 @@ from ...cpython.handlers import finishes
 from ..failure import chain, frame_in_collective, user_place
 from .agreed_stop import AgreedStop, StopPhase
 from .swallow import SwallowSearch
-
-T = TypeVar("T")
-U = TypeVar("U")
 
 UNWIND_GRACE_S = 5.0
 """How long `finally` and `except` blocks may run before they are interrupted."""
@@ -193,7 +190,7 @@ class FunctionCall:
         self.remarks: list[str] = []
         """Warnings that the runtime thread logs on behalf of the signal handler."""
 
-    def run(self, function: Callable[[T], U], round: T) -> U | None:
+    def run[T, U](self, function: Callable[[T], U], round: T) -> U | None:
         """Call the training function, unless an interrupt was already requested.
 
         Stack inspection stops at this frame.

@@ -44,15 +44,12 @@ import sysconfig
 import threading
 from collections.abc import Callable
 from types import CodeType, FrameType
-from typing import TypeVar
 
 from ....protocol.host.forking import wait_for_blocks
 from ...collectives.backends import C10D
 from ...cpython.frames import callers
 from ...cpython.handlers import handler_of, waits_for_try
 from ..failure import is_user_code
-
-Function = TypeVar("Function", bound=Callable[..., object])
 
 
 class HoldReason(enum.Enum):
@@ -105,7 +102,7 @@ _DECORATED = "inner"
 for the whole call."""
 
 
-def runs_whole(function: Function) -> Function:
+def runs_whole[Function: Callable[..., object]](function: Function) -> Function:
     """Mark a function in which the signal handler defers an interrupt. The function itself may still raise one."""
     _MARKED_WHOLE.add(function.__code__)
     return function

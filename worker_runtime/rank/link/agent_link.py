@@ -17,7 +17,7 @@ import sys
 import threading
 import traceback
 from time import monotonic, monotonic_ns, time_ns
-from typing import Generic, Protocol, TypeVar
+from typing import Protocol
 
 import msgspec
 
@@ -103,14 +103,10 @@ class _RoundToRun(Protocol):
     def blocked_watch(self) -> BlockedWatch: ...
 
 
-RunT = TypeVar("RunT", bound=_RoundToRun)
-RunT_co = TypeVar("RunT_co", bound=_RoundToRun, covariant=True)
-
-
-class LinkListener(Protocol[RunT_co]):
+class LinkListener[RunT: _RoundToRun](Protocol):
     """The part of `RankRuntime` that the runtime thread calls. No method may block."""
 
-    def new_round(self, enter: Enter) -> RunT_co:
+    def new_round(self, enter: Enter) -> RunT:
         """Create the object that runs a round."""
         ...
 
@@ -124,7 +120,7 @@ class LinkListener(Protocol[RunT_co]):
         """Run the periodic checks. Called once in each stamp interval."""
 
 
-class AgentLink(Generic[RunT]):
+class AgentLink[RunT: _RoundToRun]:
     """A rank's connection to its agent."""
 
     def __init__(self, supervised: Supervision, listener: LinkListener[RunT]) -> None:

@@ -16,7 +16,7 @@ from importlib import import_module
 from importlib.util import find_spec
 from pathlib import Path
 from queue import Empty, SimpleQueue
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 
@@ -29,7 +29,6 @@ from ...shared.late_imports import LATE_MODULES
 from ...shared.torchrun_variables import SPARE
 from .first_uses import IMPORTED_AHEAD, FirstUses, report_path, surroundings
 
-T = TypeVar("T")
 Task = Callable[[], object]
 
 IDLE_S = 1.0
@@ -65,7 +64,7 @@ class Preparation:
     def add(self, task: Task) -> None:
         self._tasks.append(task)
 
-    def await_order(self, orders: SimpleQueue[T]) -> T:
+    def await_order[T](self, orders: SimpleQueue[T]) -> T:
         """Wait for an order, and prepare meanwhile."""
         timeout_s = IDLE_S
         while self._is_wanted and not self._over.is_set():

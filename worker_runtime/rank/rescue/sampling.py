@@ -9,7 +9,6 @@ from functools import lru_cache
 from itertools import chain, groupby, islice
 from math import gcd
 from operator import attrgetter
-from typing import TypeVar
 
 import torch
 from torch import Tensor
@@ -17,14 +16,12 @@ from torch import Tensor
 from ....checkpoint_io.saving.copying import is_raw_memory
 from ....checkpoint_io.state.garbage import collection_paused
 
-T = TypeVar("T")
-
 SAMPLED_ELEMENTS = 32
 """The least size of a tensor's sample. Each element costs a cache miss."""
 SPREAD_TENSORS = 8
 
 
-def spread(items: Collection[T], least: int = SPREAD_TENSORS) -> list[T]:
+def spread[T](items: Collection[T], least: int = SPREAD_TENSORS) -> list[T]:
     """Return about `least` evenly spaced items, or all if there are fewer than twice as many."""
     return list(islice(items, 0, None, _spacing(len(items), least)))
 

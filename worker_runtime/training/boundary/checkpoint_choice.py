@@ -16,10 +16,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from enum import Enum, auto
-from typing import Any, Generic, TypeVar
-
-T = TypeVar("T")
-"""A format's own description of a checkpoint, which has what the framework needs to load it."""
+from typing import Any
 
 
 class Relation(Enum):
@@ -34,9 +31,10 @@ class Relation(Enum):
 
 
 @dataclass(frozen=True)
-class Candidate(Generic[T]):
+class Candidate[T]:
     """A committed checkpoint, with the facts that decide whether a round resumes from it.
 
+    checkpoint: the format's own description of it, which has what the framework needs to load it.
     is_whole: it has all of the training's state at its step.
     attempt: orders the attempts that have saved the checkpoints. Empty if it is unknown.
     is_damaged: a part of it is missing or corrupt.
@@ -51,7 +49,7 @@ class Candidate(Generic[T]):
 
 
 @dataclass(frozen=True)
-class Choice(Generic[T]):
+class Choice[T]:
     """The result of `choose`.
 
     checkpoint: the checkpoint to resume from. None means the first load, unless `is_lost`.
@@ -62,7 +60,7 @@ class Choice(Generic[T]):
     is_lost: bool = False
 
 
-class NativeCheckpointFormat(ABC, Generic[T]):
+class NativeCheckpointFormat[T](ABC):
     """The way in which a framework's checkpoints are stored and committed."""
 
     @abstractmethod
@@ -85,7 +83,7 @@ class NativeCheckpointFormat(ABC, Generic[T]):
         """
 
 
-def choose(candidates: Sequence[Candidate[T]]) -> Choice[T]:
+def choose[T](candidates: Sequence[Candidate[T]]) -> Choice[T]:
     """Apply this module's rules."""
     intact = [candidate for candidate in candidates if not candidate.is_damaged]
     own = [candidate for candidate in intact if candidate.relation is Relation.OWN]
@@ -97,7 +95,7 @@ def choose(candidates: Sequence[Candidate[T]]) -> Choice[T]:
     return Choice(None, is_lost=any(candidate.relation is Relation.OWN for candidate in candidates))
 
 
-def _best(own: list[Candidate[T]]) -> Candidate[T]:
+def _best[T](own: list[Candidate[T]]) -> Candidate[T]:
     whole = [candidate for candidate in own if candidate.is_whole]
     preferred = whole or own
     if all(candidate.attempt for candidate in preferred):
@@ -109,7 +107,7 @@ def _call(function: Callable[[], Any]) -> Any:
     return function()
 
 
-def find_checkpoint(
+def find_checkpoint[T](
     checkpoints: NativeCheckpointFormat[T],
     others: Sequence[Candidate[T]] = (),
     *,

@@ -20,7 +20,7 @@ import time
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import torch.distributed as dist
 
@@ -37,8 +37,6 @@ from ..job_requests import report_checkpoint
 from ..runtime_notes import report_added_checkpoint
 from . import files
 from .checkpoint_record import Committed, Load, Record, last_good_paths, milestone_paths, newest, surplus_of
-
-T = TypeVar("T")
 
 FIRST_STEPS = 10
 """An automatic interval until a save has been measured."""
@@ -419,13 +417,13 @@ class NativeCheckpoints:
         if self._has_group():
             vars(dist)["barrier"]()
 
-    def _of_first_rank(self, value: T) -> T:
+    def _of_first_rank[T](self, value: T) -> T:
         values = [value]
         if self._has_group():
             vars(dist)["broadcast_object_list"](values, 0)
         return values[0]
 
-    def _of_all_ranks(self, value: T) -> list[T]:
+    def _of_all_ranks[T](self, value: T) -> list[T]:
         values = [value]
         if self._has_group():
             values *= self._round.world_size

@@ -16,7 +16,7 @@ import inspect
 import itertools
 from collections.abc import Callable, Generator, Mapping
 from contextlib import contextmanager
-from typing import Any, NoReturn, Protocol, TypeVar, cast
+from typing import Any, NoReturn, Protocol, cast
 
 import torch
 import torch.distributed as dist
@@ -523,10 +523,6 @@ def running(training: FrameworkRound) -> Generator[None]:
             if reason := refusal_in(error):
                 refuse_script(reason)
             raise
-
-
-Main = TypeVar("Main", bound=Callable[..., Any])
-"""The function that an adapter's `resilient` decorates."""
 
 
 def resilient_main(

@@ -12,7 +12,7 @@ Rules, in order:
 import math
 from collections import defaultdict
 from collections.abc import Hashable, Mapping, Sequence
-from typing import Generic, Protocol, TypeVar
+from typing import Protocol
 
 
 class Candidate(Hashable, Protocol):
@@ -22,9 +22,6 @@ class Candidate(Hashable, Protocol):
     group: str
     index: int
     order: tuple[int, str]
-
-
-SlotT = TypeVar("SlotT", bound=Candidate)
 
 
 class CannotPlace(Exception):
@@ -59,7 +56,7 @@ def world_size(available: int, target: int | None, minimum: int, multiple: int, 
     raise error
 
 
-def place(candidates: Sequence[SlotT], previous: Mapping[int, SlotT], size: int) -> dict[int, SlotT]:
+def place[SlotT: Candidate](candidates: Sequence[SlotT], previous: Mapping[int, SlotT], size: int) -> dict[int, SlotT]:
     """Assign ranks 0..size-1 to candidates, and return the slot of each rank, in rank order.
 
     previous: the last round's assignment in rank order, including dead slots.
@@ -89,7 +86,9 @@ def place(candidates: Sequence[SlotT], previous: Mapping[int, SlotT], size: int)
     return assignments
 
 
-def _fill_nearest_first(holes: list[int], previous: Mapping[int, SlotT], pool: "_Pool[SlotT]") -> dict[int, SlotT]:
+def _fill_nearest_first[SlotT: Candidate](
+    holes: list[int], previous: Mapping[int, SlotT], pool: "_Pool[SlotT]"
+) -> dict[int, SlotT]:
     """Return a slot for each hole. All holes get their chance at a near slot before any takes a more distant one."""
     keys = {rank: _nearness(previous.get(rank)) for rank in holes}
     filled: dict[int, SlotT] = {}
@@ -115,7 +114,7 @@ def _nearness(place: Candidate | None) -> tuple[Hashable, ...]:
     return (("place", place.node, place.index), ("node", place.node), group, "anywhere")
 
 
-class _Pool(Generic[SlotT]):
+class _Pool[SlotT: Candidate]:
     """Slots that can get a rank, indexed by the keys of `_nearness`, for lookup in constant time.
 
     At most `spare_limit` hot spares are handed out, so that every survivor that must move still gets a rank.
