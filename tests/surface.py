@@ -21,7 +21,7 @@ from unittest import mock
 
 STORED = Path(__file__).parent / "stored"
 
-RELEASED = "0.10.0"
+RELEASED = "0.11.0"
 """The latest release, whose pin never changes."""
 
 FRAMEWORKS = ("huggingface", "lightning", "torchtitan", "megatron", "inprocess")

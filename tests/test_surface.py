@@ -12,19 +12,7 @@ from .surface import RELEASED
 from .tree import tracked
 from .warm import run_warm
 
-WITHDRAWN = (
-    r"event (edited_code|relays|warm_up)\b",
-    r"setting (warm_spares|relay_min_agents)\b",
-    r"flag controller --deputy$",
-    r"flag .* --(no-)?(warm-spares|relay-min-agents)$",
-    r"\w+ perdure\.(NotTrusted|warming_up|(worker_runtime\.)?Round\.warming_up)\b",
-    r"base \S+\.UnsupportedVersion TypeError$",
-    r"base perdure\.Untrusted NotTrusted$",
-    r"member \S+\.Checkpointer\.keep$",
-    r"(keyword|position) \S+\.Checkpointer\.keep ",
-    r"\w+ perdure\.(bin|checkpoint_io\.(checkpointer|nvrx_local)|megatron\.rerun_state_machine)\.",
-    r"\w+ perdure\.worker_runtime\.trainers\.",
-)
+WITHDRAWN = ()
 """Patterns for the beginnings of the release's lines that are gone on purpose. CHANGELOG.md lists these."""
 
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("surface")]

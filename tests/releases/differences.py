@@ -14,12 +14,7 @@ class Intended(NamedTuple):
     rows: dict[str, dict[str, list]]
 
 
-INTENDED = (
-    Intended(
-        "The checkpoint before a resume that is not exact stays, and does not count towards `most_recent_k`.",
-        {"own_optimizer_keyed_by_id": {"checkpoints": ["5 9 >9", "5 9 10 12 >12"]}},
-    ),
-)
+INTENDED: tuple[Intended, ...] = ()
 
 
 def problems(name, released, current, intended=INTENDED):

@@ -22,8 +22,8 @@ from ..warm import CHECKOUT
 
 UNPACKED = CHECKOUT / "build" / "releases"
 
-LAST_RELEASE = "0.10.0"
-COMMIT = "b52da807"
+LAST_RELEASE = "0.11.0"
+COMMIT = "d528409ae"
 
 
 class Version(NamedTuple):
