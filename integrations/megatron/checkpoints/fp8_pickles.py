@@ -14,9 +14,7 @@ from collections.abc import Callable, Generator
 from contextlib import contextmanager
 from typing import Any
 
-import torch
-
-from ....protocol.patching.patches import Patches, imported_value
+from ....protocol.patching.patches import Patches, ignored, imported_value
 
 ALLOW_PICKLES = "NVTE_ALLOW_UNSAFE_PICKLE_EXTRA_STATE"
 EXTRA_STATE = "transformer_engine.pytorch._extra_state"
@@ -26,11 +24,15 @@ RECIPES = "transformer_engine.common.recipe"
 """The classes of this module only describe a recipe. They differ between versions."""
 DATA_GLOBALS = {
     ("collections", "OrderedDict"),
-    ("torch._utils", "_rebuild_tensor_v2"),
     ("megatron.core.extensions.transformer_engine", "TEDelayedScaling"),
 }
+TENSOR_BUILDER = ("torch._utils", "_rebuild_tensor_v2")
 STORAGE_LOADERS = {("torch.storage", "_load_from_bytes"), ("megatron.core.safe_globals", "safe_load_from_bytes")}
 """torch's function unpickles its argument without limits. Megatron puts its own in that place."""
+STORAGE_MAGIC = pickle.dumps(0x1950A86A20F9469CFC6C, protocol=2)
+"""Begins their argument, which has the format of `torch.save` from before its zip files."""
+STORAGE_PICKLES = 4
+"""The pickles between that and the raw bytes: the format's version, the system, the storage, and a list of its key."""
 
 
 @contextmanager
@@ -69,7 +71,9 @@ def _is_only_data(data: bytes) -> bool:
 class _DataUnpickler(pickle.Unpickler):
     def find_class(self, module: str, name: str) -> Any:
         if (module, name) in STORAGE_LOADERS:
-            return _load_storage
+            return _check_storage
+        if (module, name) == TENSOR_BUILDER:
+            return ignored
         if (module, name) in DATA_GLOBALS or (module == RECIPES and _is_class_of_recipes(name)):
             return super().find_class(module, name)
         raise pickle.UnpicklingError(f"{module}.{name} is no part of the state of delayed scaling")
@@ -80,5 +84,23 @@ def _is_class_of_recipes(name: str) -> bool:
     return isinstance(found, type) and found.__module__ == RECIPES
 
 
-def _load_storage(data: bytes) -> Any:
-    return torch.load(io.BytesIO(data), map_location="cpu", weights_only=True)
+def _check_storage(data: bytes) -> None:
+    """Raise UnpicklingError if loading this storage could run code. From torch 2.16 on, `weights_only` refuses all."""
+    file = io.BytesIO(data)
+    if file.read(len(STORAGE_MAGIC)) != STORAGE_MAGIC:
+        raise pickle.UnpicklingError("a storage has an unknown format")
+    for _ in range(STORAGE_PICKLES):
+        _StorageUnpickler(file).load()
+
+
+class _StorageUnpickler(pickle.Unpickler):
+    """Accepts only plain values and references to storages, and builds no object of torch."""
+
+    def find_class(self, module: str, name: str) -> Any:
+        if module in ("torch", "torch.storage") and name.endswith("Storage") and name.isidentifier():
+            return name
+        raise pickle.UnpicklingError(f"{module}.{name} is no part of a storage")
+
+    def persistent_load(self, pid: Any) -> None:
+        if pid[0] != "storage":
+            raise pickle.UnpicklingError("a storage refers to another kind of object")

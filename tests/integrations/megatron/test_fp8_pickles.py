@@ -3,6 +3,7 @@
 import io
 import os
 import pickle
+import pickletools
 import sys
 from types import SimpleNamespace
 from unittest.mock import MagicMock
@@ -86,6 +87,20 @@ def test_code_is_refused_even_inside_a_storage(accepts, tmp_path):
     with accepting_delayed_scaling():
         assert not accepts(pickle.dumps(code))
         assert not accepts(pickle.dumps(Reduced([torch.storage._load_from_bytes, storage.getvalue()])))
+    assert not (tmp_path / "ran").exists()
+
+
+@pytest.mark.parametrize("position", range(5))
+def test_code_is_refused_in_each_pickle_of_a_storage(accepts, tmp_path, position):
+    _, (data,) = torch.ones(3).untyped_storage().__reduce__()
+    file = io.BytesIO(data)
+    for _ in range(position):
+        list(pickletools.genops(file))
+    code = pickle.dumps(Reduced([os.mkdir, str(tmp_path / "ran")]), protocol=2)
+    with_code = data[: file.tell()] + code + data[file.tell() :]
+    with accepting_delayed_scaling():
+        assert accepts(pickle.dumps(Reduced([torch.storage._load_from_bytes, data])))
+        assert not accepts(pickle.dumps(Reduced([torch.storage._load_from_bytes, with_code])))
     assert not (tmp_path / "ran").exists()
 
 
