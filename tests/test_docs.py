@@ -207,8 +207,7 @@ def megatron_releases() -> Iterator[str]:
     yield "| Bridge | megatron-core | Megatron-LM | perdure's writer with that Bridge |"
     yield "|---|---|---|---|"
     for release in RELEASES:
-        megatron_lm = release.core if release.has_megatron_lm else "Not in that package"
-        yield f"| {release.bridge} | {release.core} | {megatron_lm} | {'Yes' if release.has_writer else 'No'} |"
+        yield f"| {release.bridge} | {release.core} | {release.core} | Yes |"
 
 
 GENERATED = {

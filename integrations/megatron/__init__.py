@@ -6,6 +6,7 @@ Importing this package imports neither torch nor Megatron.
 import os
 import sys
 from collections.abc import Callable
+from functools import partial
 
 from ...protocol.frameworks import DETECTED
 from ...protocol.patching.internals import Internals, UnsupportedVersion
@@ -18,6 +19,7 @@ from .data_files import write_data_files_whole
 from .log_files import guard_event_files
 from .options.command_line import CommandLine
 from .overrides import watch_overrides
+from .tested_versions import refuse_pretrain, why_too_old
 
 __all__ = ["CheckpointManager", "UnsupportedVersion", "enable"]
 
@@ -70,17 +72,27 @@ def install_when_imported() -> None:
 def _install_bridge(module: object) -> None:
     from .bridge.pretrain import REQUIRED, install
 
-    if why := _why_unserved(REQUIRED):
+    if why := why_too_old(is_bridge=True):
+        # `pretrain()` begins with this call, which also reaches a module that has imported `pretrain` before `enable`.
+        entry = "runtime_config_update" if hasattr(module, "runtime_config_update") else "pretrain"
+        PERMANENT.before(module, entry, partial(refuse_pretrain, why))
+    elif why := _why_unserved(REQUIRED):
         run_unmodified(why)
     else:
         install()
 
 
 def _install_megatron_lm(module: object) -> None:
-    from .lm.pretrain import EVERYWHERE, REQUIRED, install
+    from .lm.pretrain import EVERYWHERE, REQUIRED, install, remove_restart_wrapper
 
     owner = sys.modules.get("megatron.training.training", module)
-    why = _why_unserved(REQUIRED) if hasattr(owner, "pretrain") else None
+    if not hasattr(owner, "pretrain"):
+        return
+    if refusal := why_too_old(is_bridge=False):
+        PERMANENT.wrap(owner, "pretrain", partial(refuse_pretrain, refusal), also_in=EVERYWHERE)
+        remove_restart_wrapper()  # it would catch the refusal, and call `pretrain()` again
+        return
+    why = _why_unserved(REQUIRED)
     if why is None:
         install()
         return

@@ -33,15 +33,9 @@ NUMPY_USERS = {
     LINE_INDEX: "np",
 }
 """The modules that save an index, each with its name for numpy."""
-PACKERS = {
-    f"{BRIDGE}.packing.offline": "prepare_gpt_sft_packed_data",
-    f"{BRIDGE}.datasets.packed_sequence": "prepare_packed_sequence_data",  # in earlier versions
-}
-CONVERTERS = {
-    f"{BRIDGE}.builders.gpt_sft": ("_write_hf_examples", 0, "root"),
-    f"{BRIDGE}.builders.hf_dataset": ("preprocess_and_split_data", 2, "dataset_root"),  # in earlier versions
-}
-"""The functions that store a data set of Hugging Face as JSONL, with the position and name of their directory."""
+PACKER = f"{BRIDGE}.packing.offline"
+CONVERTER = f"{BRIDGE}.builders.gpt_sft"
+"""The module that stores a data set of Hugging Face as JSONL."""
 OPTIONAL_INTERNALS = ("_write_hf_examples", "_index_file_exists")
 IMPORTERS = ("megatron", "__main__")
 
@@ -60,10 +54,8 @@ def write_data_files_whole(patches: Patches) -> None:
 
     for module, name in NUMPY_USERS.items():
         patches.when_imported(module, partial(replace_numpy, name))
-    for module, name in PACKERS.items():
-        patches.when_imported(module, partial(wrap, name, _pack))
-    for module, (name, *directory) in CONVERTERS.items():
-        patches.when_imported(module, partial(wrap, name, partial(_convert, *directory)))
+    patches.when_imported(PACKER, partial(wrap, "prepare_gpt_sft_packed_data", _pack))
+    patches.when_imported(CONVERTER, partial(wrap, "_write_hf_examples", _convert))
     patches.when_imported(LINE_INDEX, partial(wrap, "_index_file_exists", _has_line_index))
 
 
@@ -139,9 +131,9 @@ def _stage_writes(call: Call, position: int, name: str) -> None:
         call.set(position, name, _WholeWrites(path))
 
 
-def _convert(position: int, name: str, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+def _convert(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
     call = Call(original, list(args), kwargs)
-    _stage_writes(call, position, name)
+    _stage_writes(call, 0, "root")
     return original(*call.args, **call.kwargs)
 
 

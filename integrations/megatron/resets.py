@@ -39,7 +39,6 @@ RESETS: dict[str, tuple[str, ...]] = {
 GPU memory. It is set to None, and Megatron creates it again."""
 
 EARLIER_RESETS = {
-    f"{CORE}.transformer.moe.moe_utils": ("_MOE_LAYER_WISE_LOGGING_TRACKER.clear",),
     f"{CORE}.tensor_parallel.random": ("_unset_checkpointing",),
     f"{CORE}.pipeline_parallel.fine_grained_activation_offload": ("PipelineOffloadManager.OFFLOAD_MGR",),
 }

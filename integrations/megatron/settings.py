@@ -246,7 +246,7 @@ def _adopt_launchers_settings(blocks: Blocks, round: Round) -> None:
 
 
 def _adopt_retain_interval(checkpoint: Any, round: Round) -> None:
-    """perdure applies the job's interval itself, also with a Megatron that lacks the option."""
+    """perdure applies the job's interval itself, so only a value that the script has set is replaced."""
     interval = round.settings.save_retain_interval
     if interval is None:
         return
@@ -270,8 +270,6 @@ def _overrule(round: Round, block: Any, name: str) -> bool:
     value = getattr(round.settings, name)
     if value is None:
         return False
-    if not hasattr(block, name):
-        raise ValueError(f"{name} = {value}: this version of Megatron has no such option; leave it out")
     own = getattr(block, name)
     is_same = own == value or (isinstance(own, str) and is_same_directory(own, value))
     if own not in (None, -1) and not is_same:

@@ -22,8 +22,6 @@ LM_LOOP = "megatron.training.training"
 BRIDGES_SKIP = ("_dummy_train_step", "is_pp_first_stage")
 """The names in that module which `_advance_all_stages` patches."""
 OPTIONAL_INTERNALS = (*BRIDGES_SKIP, "_resolve_reads_batch_on_skip")
-OLDEST_CORE = (0, 19)
-"""Earlier versions count `iterations_to_skip` from 0, or are not known to count it from 1."""
 
 
 def skip_steps(
@@ -171,9 +169,6 @@ def _advance_loaders(given: Iterator[object] | list[Iterator[object] | None] | N
 
 
 def _find_obstacle(config: Config, *, is_bridge: bool) -> str | None:
-    core = import_module("megatron.core.package_info")
-    if (core.MAJOR, core.MINOR) < OLDEST_CORE:
-        return f"it needs megatron-core {'.'.join(map(str, OLDEST_CORE))} or newer"
     if getattr(config.model, "sequence_packing_scheduler", None) is not None:
         return "Megatron cannot skip a step with a sequence_packing_scheduler"
     if is_bridge and _mishandles_layout(config, is_bridge=True):

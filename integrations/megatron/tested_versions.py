@@ -1,33 +1,33 @@
-"""The versions of Megatron Bridge and Megatron-LM that perdure is tested with.
+"""The versions of Megatron Bridge and Megatron-LM that perdure is tested with, and the oldest that it supports.
 
-The messages, the table in docs/support.md and the jobs of `test_tested_versions.py` follow from `RELEASES`. No version
-is refused because it is missing here. CONTRIBUTING.md describes how to add one.
+The messages, the table in docs/support.md and the jobs of `test_tested_versions_jobs.py` follow from `RELEASES`. Only a
+series before the first one is refused, and only at its `pretrain()`, because a conversion may import any version.
+CONTRIBUTING.md describes how to add a release.
 """
 
 from collections.abc import Iterable
-from typing import NamedTuple
+from importlib import import_module
+from typing import NamedTuple, NoReturn
+
+from ...protocol.host.versions import numbers
+from ...protocol.patching.internals import UnsupportedVersion
+from ...worker_runtime.training.job_requests import refuse_command
 
 
 class Release(NamedTuple):
-    """A version of Bridge, and the version of megatron-core that it runs with."""
+    """A version of Bridge, and that of the megatron-core that it runs with. Megatron-LM is a part of the latter."""
 
     bridge: str
     core: str
-    has_megatron_lm: bool = True
-    """Whether this megatron-core contains Megatron-LM's `pretrain()`, which then has the same version."""
-    has_writer: bool = False
-    """Whether perdure's writer supports this Bridge."""
 
 
 RELEASES = (
-    Release("0.3.1", "0.16.1", has_megatron_lm=False),
-    Release("0.4.2", "0.17.1"),
-    Release("0.5.1", "0.18.2"),
-    Release("0.6.0", "0.19.0", has_writer=True),
-    Release("0.6.2", "0.19.2", has_writer=True),
-    Release("0.7.1", "0.20.1", has_writer=True),
-    Release("0.8.0", "0.21.0", has_writer=True),
+    Release("0.6.0", "0.19.0"),
+    Release("0.6.2", "0.19.2"),
+    Release("0.7.1", "0.20.1"),
+    Release("0.8.0", "0.21.0"),
 )
+OLDEST = RELEASES[0]
 NEWEST = RELEASES[-1]
 """The release against which the lists in `checkpoints/perdure_writer/version_checks.py` were written."""
 
@@ -38,6 +38,39 @@ def _listed(versions: Iterable[str]) -> str:
 
 
 BRIDGES = _listed(release.bridge for release in RELEASES)
-MEGATRON_LMS = _listed(release.core for release in RELEASES if release.has_megatron_lm)
-BRIDGES_WITH_WRITER = _listed(release.bridge for release in RELEASES if release.has_writer)
-CORES_WITH_WRITER = _listed(release.core for release in RELEASES if release.has_writer)
+CORES = _listed(release.core for release in RELEASES)
+RUN_UNMODIFIED = "run the script unmodified with --plain, and without --framework and perdure.megatron"
+
+
+def refuse_pretrain(why: str, /, *args: object, **kwargs: object) -> NoReturn:
+    """End the job with code 78, in place of a `pretrain()` that the adapter cannot run. Its arguments are ignored.
+
+    `refuse_script` would not do, because the controller starts a script again that fails before its first round.
+    """
+    refuse_command(why, if_printed="")  # whatever the rank has printed
+    raise UnsupportedVersion(why)
+
+
+def why_too_old(*, is_bridge: bool) -> str | None:
+    """Return the message for a job whose Bridge or Megatron-LM is older than `OLDEST`, or None."""
+    found = _if_older("megatron-core", "megatron.core", OLDEST.core)
+    if is_bridge:
+        found = _if_older("Megatron Bridge", "megatron.bridge", OLDEST.bridge) or found
+    if found is None:
+        return None
+    return (
+        f"the script calls pretrain() with {found}, but perdure supports Bridge from {OLDEST.bridge}, and "
+        f"megatron-core and Megatron-LM from {OLDEST.core}: upgrade Megatron, or {RUN_UNMODIFIED}"
+    )
+
+
+def _if_older(title: str, package: str, oldest: str) -> str | None:
+    """Name the version of the package if its series is older. Unlike a wheel's metadata, this covers a checkout."""
+    try:
+        version: str = import_module(f"{package}.package_info").__version__
+    except (ModuleNotFoundError, AttributeError):  # a fork without a version is judged by its names
+        return None
+    series = numbers(version)[:2]
+    if series and series < numbers(oldest)[:2]:
+        return f"{title} {version}"
+    return None

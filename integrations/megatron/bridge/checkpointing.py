@@ -47,7 +47,7 @@ from ..checkpoints.standbys.local_save import stateful_loader
 from ..checkpoints.writer_choice import MANAGER, REQUIRED, TESTED, WriterChoice, objection_to_default
 from ..options.kept import KEPT_OPTIONS
 from ..protocols import BridgeGlobals, Config, SaveQueue, TrainContext
-from ..tested_versions import BRIDGES, BRIDGES_WITH_WRITER
+from ..tested_versions import BRIDGES
 from .energon import LOAD_LOADER, keep_loader_states
 from .fp8_scales import keeps_fp8_scales
 from .router_buffers import RouterBuffers
@@ -69,7 +69,9 @@ CHECKPOINT_INTERNALS = Internals(
             "cleanup_old_non_persistent_checkpoint(save_dir, leave_ckpt_num)",
             "get_checkpoint_train_state_filename(checkpoints_path, prefix)",
             "get_checkpoint_tracker_filename",
-        )
+            *LOGGERS,
+        ),
+        SETUP: (LOAD_LOADER,),
     },
     f"Use a version that perdure is tested with ({BRIDGES})",
 )
@@ -77,16 +79,16 @@ WRITER_INTERNALS = Internals(
     "perdure's writer",
     "Megatron Bridge",
     {
-        CHECKPOINTING: ("DefaultCheckpointManager", *STATE_SEAMS, *LOGGERS),
+        CHECKPOINTING: ("DefaultCheckpointManager", *STATE_SEAMS),
         SETUP: ("create_checkpoint_manager",),
     },
-    f"Use a version that this writer is tested with ({BRIDGES_WITH_WRITER})",
+    f"Use a version that this writer is tested with ({BRIDGES})",
 )
 
 
 def checkpoints_of(config: Config, callbacks: Any) -> CallCheckpoints:
     """Return the checkpoints of a call of `pretrain()` with this configuration and `CallbackManager`."""
-    manager = getattr(config.checkpoint, "custom_manager_class", None)
+    manager = config.checkpoint.custom_manager_class
     if manager == MANAGER:
         choice = WriterChoice.ASKED_FOR
     elif manager is None and not is_evaluation(config):
@@ -112,7 +114,7 @@ def _standby_support(config: Config, callbacks: Any) -> StandbySupport:
 
 def _restores_loader(config: Any) -> bool:
     """Whether Bridge writes the state of an external loader, and reads it from the same directory."""
-    if not has_external_loader(config) or not hasattr(import_module(SETUP), LOAD_LOADER):
+    if not has_external_loader(config):
         return False
     default = os.path.join(config.checkpoint.save or "", "energon")  # the launcher may still set `save`
     given = (getattr(config.dataset, name, None) for name in ("dataloader_save", "dataloader_load"))
@@ -313,8 +315,7 @@ class Bridge(Framework):
         patches.wrap(bridge, "cleanup_old_non_persistent_checkpoint", cleanup, also_in=IMPORTERS)
         checkpoints.connect(bridge, patches)
         for name in LOGGERS:
-            if hasattr(bridge, name):
-                patches.wrap(getattr(bridge, name), "on_save_checkpoint_success", checkpoints.saves.hooks.after_commit)
+            patches.wrap(getattr(bridge, name), "on_save_checkpoint_success", checkpoints.saves.hooks.after_commit)
         self._callbacks.register("on_train_start", on_train_start)
         if checkpoints.writer is not None:
             self._connect_writer(checkpoints.writer, checkpoints, patches)

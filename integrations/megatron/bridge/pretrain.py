@@ -72,7 +72,11 @@ BRIDGE = Internals(
     "perdure.megatron",
     "Megatron Bridge",
     {
-        f"{TRAINING}.pretrain": ("_pretrain(state, callback_manager)", "runtime_config_update"),
+        f"{TRAINING}.pretrain": (
+            "_pretrain(state, callback_manager)",
+            "_cleanup_after_pretrain_failure",
+            "runtime_config_update",
+        ),
         f"{TRAINING}.train": ("checkpoint_and_decide_exit", SAVE_NOW),
         f"{TRAINING}.utils.sig_utils": SIGNAL_HANDLER,
         LOADERS: (BUILD_LOADERS,),
@@ -90,7 +94,7 @@ ASYNC_WORKERS = Internals(
 )
 REQUIRED = (BRIDGE, SAVE_SECTION, ASYNC_WORKERS, CHECKPOINT_INTERNALS, RERUNS)
 """All that a round may require, depending on the configuration."""
-OPTIONAL_INTERNALS = ("_cleanup_after_pretrain_failure", "_tensorboard_logger")
+OPTIONAL_INTERNALS = ("_tensorboard_logger",)
 BLOCKS = ("ft", "nvrx_straggler", "inprocess_restart", "rerun_state_machine", "train", "checkpoint")
 NVLS = "NCCL_NVLS_ENABLE"
 LOADER_REMEDY = (
@@ -338,8 +342,7 @@ def _leave_faults_to_perdure(patches: Patches) -> None:
         return not str(record.msg).startswith("Pretrain failed")
 
     pretrain = _module("pretrain")
-    if hasattr(pretrain, "_cleanup_after_pretrain_failure"):
-        patches.replace(pretrain, "_cleanup_after_pretrain_failure", ignored)
+    patches.replace(pretrain, "_cleanup_after_pretrain_failure", ignored)
     logger = logging.getLogger(pretrain.__name__)
     logger.addFilter(is_kept)
     patches.callback(logger.removeFilter, is_kept)

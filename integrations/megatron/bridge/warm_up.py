@@ -24,7 +24,6 @@ from contextlib import contextmanager
 from copy import deepcopy
 from functools import partial
 from importlib import import_module
-from inspect import signature
 from typing import Any, NamedTuple, cast
 
 import torch
@@ -55,12 +54,11 @@ ROTARY_CACHES = ("cos_cached", "sin_cached")
 """The buffers that a rotary embedding fills at its first use. They depend on no input's values."""
 METRICS = (
     (f"{CORE}.transformer.moe.moe_logging", "_MOE_METRICS_TRACKER.clear"),
-    (f"{CORE}.transformer.moe.moe_utils", "_MOE_LAYER_WISE_LOGGING_TRACKER.clear"),
     (f"{CORE}.transformer.multi_token_prediction", "MTPLossLoggingHelper.tracker.clear"),
     (f"{CORE}.transformer.experimental_attention_variant.dsa", "DSAIndexerLossLoggingHelper.tracker.clear"),
 )
-"""The functions that clear the sums of the auxiliary losses for the log. No version has all of them."""
-OPTIONAL_INTERNALS = ("_MOE_METRICS_TRACKER", "_MOE_LAYER_WISE_LOGGING_TRACKER", "_flops_", "_timers")
+"""The functions that clear the sums of the auxiliary losses for the log."""
+OPTIONAL_INTERNALS = ("_MOE_METRICS_TRACKER", "_flops_", "_timers")
 
 
 class LeftTrace(RuntimeError):
@@ -102,8 +100,6 @@ def find_obstacle(config: Any) -> str | None:
     model = config.model
     if getattr(model, "pipeline_model_parallel_size", 1) == 1:
         return "the model has no pipeline (model.pipeline_model_parallel_size = 1)"
-    if "model_type" in signature(import_module(SCHEDULES).backward_step).parameters:
-        return "it needs Megatron Bridge 0.4 or newer"
     if config.ddp.use_megatron_fsdp or config.dist.use_torch_fsdp2:
         return "it does not support FSDP"
     unsupported = [name for name in DECLINED if getattr(model, name, None)]

@@ -1,14 +1,13 @@
 """What all ranks of Megatron do together around a checkpoint."""
 
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 
 from ....protocol.errors import PerdureError
 from ....worker_runtime.training.job_requests import ScriptRefused, refuse_script
 
-_T = TypeVar("_T")
 distributed: Any = torch.distributed
 
 
@@ -24,21 +23,21 @@ def refuse_resume(why: str) -> ScriptRefused:
     return ScriptRefused(why)
 
 
-def from_rank_zero(function: Callable[[], _T]) -> _T:
+def from_rank_zero[T](function: Callable[[], T]) -> T:
     """Call `function` on rank 0, and return its result on all ranks. Nodes may see a shared directory differently."""
     result: list[Any] = [function() if distributed.get_rank() == 0 else None]
     distributed.broadcast_object_list(result, src=0)
     return result[0]
 
 
-def gathered(value: _T, group: object = None) -> list[_T]:
+def gathered[T](value: T, group: object = None) -> list[T]:
     """Return each rank's `value`. torch waits for the GPU three times per rank, which takes long in a large world."""
     values = [value] * int(distributed.get_world_size(group))
     distributed.all_gather_object(values, value, group=group)
     return values
 
 
-def first_of_any_rank(reason: _T | None) -> _T | None:
+def first_of_any_rank[T](reason: T | None) -> T | None:
     """Return the lowest rank's `reason`, or None if no rank has one. This is a collective call."""
     world_size = distributed.get_world_size()
     first = lowest(distributed.get_rank() if reason else world_size)

@@ -20,7 +20,7 @@ _DIGESTS = {
 }
 _VALUES = {"split": "the split", "seed": "the seed", "seq_length": "the sequence length"}
 _SOURCE_FIELDS = ("hf_dataset", "source", "source_weights", "dataset_name", "dataset_subset", "maker_name")
-"""The fields that select a fine-tuning's data from Hugging Face. The last three are those of Bridge before 0.6."""
+"""The fields that select a fine-tuning's data from Hugging Face. Stored digests cover each of them."""
 _ACCESS_OPTIONS = frozenset(
     {
         "token", "use_auth_token", "storage_options", "download_config", "download_mode", "cache_dir", "num_proc",

@@ -155,14 +155,14 @@ class MegatronFormat(NativeCheckpointFormat[ResumeCandidate]):
         """Store the origin, and rename the tracker files that Megatron has written with the suffix `UNCOMMITTED`."""
         root = Path(checkpoint.root)
         store_origin(checkpoint)
-        # After an asynchronous save, Bridge 0.3 writes the current step instead.
+        # The text must name this step, whichever save has last written the file.
         (root / (TRACKER + UNCOMMITTED)).write_text(str(checkpoint.step))
         for name in (TRAIN_STATE_TRACKER, TRACKER):
             uncommitted = root / (name + UNCOMMITTED)
             if uncommitted.exists():
                 sync(uncommitted)
                 uncommitted.replace(root / name)
-            else:  # older versions of Megatron-LM write only the text file
+            else:  # before 0.21, Megatron-LM may write only the text file
                 (root / name).unlink(missing_ok=True)
         sync_directory(root)
 

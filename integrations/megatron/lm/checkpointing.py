@@ -41,7 +41,7 @@ from ..commands import SAVE_NOW
 from ..options.kept import KEPT_OPTIONS
 from ..protocols import Config, SaveQueue, TrainContext
 from ..settings import warn_of_failing_resumes, warn_once
-from ..tested_versions import MEGATRON_LMS, NEWEST
+from ..tested_versions import CORES, NEWEST
 from .options import NEGATED, TRAINING, global_variable
 from .state import (
     CHECKPOINTING,
@@ -73,7 +73,7 @@ CHECKPOINT_INTERNALS = Internals(
             "cleanup_old_non_persistent_checkpoint(save_dir, leave_ckpt_num)",
         ),
     },
-    f"Use a version that perdure is tested with ({MEGATRON_LMS})",
+    f"Use a version that perdure is tested with ({CORES})",
 )
 WRITER_INTERNALS = Internals(
     "perdure's writer",
@@ -87,7 +87,7 @@ WRITER_INTERNALS = Internals(
     },
     f"Use a version that this writer is tested with ({NEWEST.core})",
 )
-OPTIONAL_INTERNALS = ("_GLOBAL_TRAIN_STATE", "_get_async_calls_queue")
+OPTIONAL_INTERNALS = ("_GLOBAL_TRAIN_STATE",)
 MORE_FULL_LOAD = {"override_ckpt_iteration": None, "moe_use_upcycling": False, "load_main_params_from_ckpt": False}
 """Like `FULL_LOAD`, for options that only some versions have."""
 RECIPE = (
@@ -106,7 +106,7 @@ def checkpoints_of(config: Config, container: Any, given: Mapping[str, Any], cal
     """Return the checkpoints of a call of `pretrain()`.
 
     config: see `Framework.config`.
-    container: Megatron-LM's own configuration, if this version has one.
+    container: Megatron-LM's own configuration.
     given: the arguments of the call, by name.
     callbacks: the script's `CallbackManager`, if this version has that class.
     """
@@ -288,11 +288,7 @@ class MegatronLM(Framework):
 
     def drop_save_queue(self) -> None:
         saves: Any = import_module(ASYNC_SAVES)
-        if hasattr(saves, "_get_async_calls_queue"):
-            saves._async_calls_queue = None
-        else:  # an older version cannot do without a queue, whose first save starts the worker
-            queue = saves._async_calls_queue
-            saves._async_calls_queue = queue.__class__(persistent=queue.persistent)
+        saves._async_calls_queue = None
 
     def start_workers(self) -> None:
         saves: Any = import_module(ASYNC_SAVES)

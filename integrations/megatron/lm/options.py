@@ -56,7 +56,7 @@ class MegatronOptions:
 
 
 def as_bridge_config(args: object, container: object) -> Config:
-    """Return views with the blocks of Bridge's `ConfigContainer`. `container` is None in versions without one."""
+    """Return views with the blocks of Bridge's `ConfigContainer`. Before 0.21, `container` lacks some blocks."""
     blocks = {name: getattr(container, name, None) for name in SAME_BLOCKS}
     blocks["model"] = getattr(getattr(container, "model", None), "transformer", None)
     blocks["dataset"] = getattr(getattr(container, "data", None), "dataloader", None)

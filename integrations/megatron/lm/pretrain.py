@@ -4,12 +4,12 @@ Each round has new processes, unless the script has `--inprocess-restart` or the
 `pretrain()`. A reused process begins with the arguments, the configuration and the global variables that Megatron-LM
 had when the script called `pretrain()`.
 
-Up to version 0.17, that function parses the command line itself. In later versions the script parses it first and
-derives its configuration from the result, so the world size is fixed. In versions 0.18 to 0.20 the script also creates
-Megatron-LM's timers and loggers, which a round cannot create again, so no process is reused.
+The script parses the command line first and derives its configuration from the result, so the world size is fixed.
+Before version 0.21 the script also creates Megatron-LM's timers and loggers, which a round cannot create again, so no
+process is reused.
 
-Newer versions of Bridge import `megatron.training` too. So only the entry points are replaced permanently, and all
-other patches last for one round.
+Bridge imports `megatron.training` too. So only the entry points are replaced permanently, and all other patches last
+for one round.
 """
 
 import functools
@@ -55,8 +55,8 @@ from ..protocols import Config
 from ..reruns import RERUNS, install_reruns
 from ..settings import Blocks, adopt_job_settings, first_start_time, in_rounds, is_enabled, peer_wait, script_settings
 from ..skips import skip_steps
-from ..tested_versions import MEGATRON_LMS
-from ..world_sizes import allowed_sizes, group_size
+from ..tested_versions import CORES, RUN_UNMODIFIED, refuse_pretrain
+from ..world_sizes import group_size
 from .checkpointing import CHECKPOINT_INTERNALS, MegatronLM, checkpoints_of, is_frozen, recipe_digest
 from .options import TRAINING, as_bridge_config, built_options, global_variable, put_back_early
 from .steps import finished_steps, last_step
@@ -81,7 +81,7 @@ MEGATRON_LM = Internals(
         f"{TRAINING}.ft_integration": HOOKS,
         f"{TRAINING}.dist_signal_handler": SIGNAL_HANDLER,
     },
-    f"Use a version that perdure is tested with ({MEGATRON_LMS}), or run without perdure.megatron",
+    f"Use a version that perdure is tested with ({CORES}), or run without perdure.megatron",
 )
 REQUIRED = (MEGATRON_LM, CHECKPOINT_INTERNALS, RERUNS)
 """All that a round may require, depending on the options."""
@@ -104,8 +104,8 @@ def install() -> None:
         watch_graphs()
         PERMANENT.wrap(training, "pretrain", _run_resiliently, also_in=EVERYWHERE)
         PERMANENT.when_imported(f"{TRAINING}.arguments", _watch_validation)
-        PERMANENT.when_imported(f"{TRAINING}.inprocess_restart", _remove_wrapper)
-    elif hasattr(sys.modules[TRAINING], "pretrain"):
+        remove_restart_wrapper()
+    else:
         PERMANENT.before(sys.modules[TRAINING], "pretrain", MEGATRON_LM.require)  # a job of Bridge never calls it
 
 
@@ -123,6 +123,11 @@ def _watch_validation(module: object) -> None:
         PERMANENT.wrap(module, "validate_args", validate_args, also_in=EVERYWHERE)
 
 
+def remove_restart_wrapper() -> None:
+    """Keep `--inprocess-restart` from putting the wrapper of NVRx around the replaced `pretrain()`."""
+    PERMANENT.when_imported(f"{TRAINING}.inprocess_restart", _remove_wrapper)
+
+
 def _remove_wrapper(module: object) -> None:
     def unwrapped(original: object, pretrain: Any, *args: Any, **kwargs: Any) -> tuple[Any, None]:
         ours = _module("training").pretrain
@@ -135,6 +140,11 @@ def _remove_wrapper(module: object) -> None:
 def _run_resiliently(original: Callable[..., None], *args: Any, **kwargs: Any) -> None:
     refuse_nesting()
     MEGATRON_LM.require()
+    if global_variable("_GLOBAL_ARGS") is None:
+        refuse_pretrain(
+            "the script calls pretrain() without Megatron-LM's global arguments, which perdure's adapter needs: call "
+            f"parse_and_validate_args() first, or {RUN_UNMODIFIED}"
+        )
     if (handler := global_variable("_GLOBAL_SIGNAL_HANDLER")) is not None:
         handler.release()  # some versions install it while the script parses its arguments
     call = _Pretraining(original, signature(original).bind(*args, **kwargs))
@@ -159,15 +169,14 @@ class _Pretraining:
     Attributes:
         settings: The argument for `perdure.configure`.
         blocks: The script's configuration.
-        options: The options that the job keeps. None if `pretrain()` parses the command line.
+        options: The options that the job keeps.
     """
 
     def __init__(self, original: Callable[..., None], call: BoundArguments) -> None:
         self._original = original
         self._call = call
         given = call.arguments
-        self._parsed = global_variable("_GLOBAL_ARGS")
-        """None if `pretrain()` parses the command line."""
+        self._args = global_variable("_GLOBAL_ARGS")
         self._container = next((value for value in given.values() if hasattr(value, "rerun_state_machine")), None)
         self._callbacks: Any = None
         """The script's `CallbackManager`; None in a version without callbacks."""
@@ -175,18 +184,16 @@ class _Pretraining:
         if "callbacks" in signature(original).parameters:
             self._callbacks = _module("callbacks").normalize_callbacks(given.get("callbacks"))
             self._context_fields = fields_of(self._callbacks.callback_context)
-        arguments = self._parsed or _module("arguments").parse_args(ignore_unknown_args=True)
-        config = as_bridge_config(arguments, self._container)
+        config = as_bridge_config(self._args, self._container)
         use_jobs_paths(config.checkpoint)
-        self.options: BuiltOptions | None = None
-        if self._parsed is not None:
-            self.options = built_options(self._parsed, self._container)
-            KEPT_OPTIONS.put_back(self.options)
-        blocks = _blocks(arguments, config)
+        self.options = built_options(self._args, self._container)
+        KEPT_OPTIONS.put_back(self.options)
+        blocks = _blocks(self._args, config)
         self.blocks = blocks
         self._first_size = first_world_size()
         self._save = JobSave(config.checkpoint.save)
-        self.settings = script_settings(blocks) | self._save.settings() | self._size_settings(arguments)
+        self.settings = script_settings(blocks) | self._save.settings()
+        self.settings |= dict.fromkeys(("world_size_multiple_of", "world_size_divisor_of"), self._args.world_size)
         self.settings |= peer_wait(config.dist) | group_size(config.model)
         self._call_checkpoints: CallCheckpoints | None = None
         if not is_frozen(config):
@@ -196,17 +203,7 @@ class _Pretraining:
             self.settings["restart_mode"] = "process"
         self._baselines = GlobalsBaseline(TRAINING), ConfigBaseline(self._container)
 
-    def _size_settings(self, arguments: Any) -> dict[str, int]:
-        if self._parsed is None:
-            return allowed_sizes(arguments, arguments, arguments, arguments, arguments)
-        size: int = self._parsed.world_size
-        return {"world_size_multiple_of": size, "world_size_divisor_of": size}
-
     def run(self, round: Round) -> None:
-        def set_global_variables(original: Callable[..., None], args: Any, *more: Any, **kwargs: Any) -> None:
-            self._adopt(args, round, progress, patches, callbacks)
-            original(args, *more, **kwargs)
-
         self._restore()  # `resets.py` has cleared the arguments and the configuration
         self._save.compare(round)
         call = BoundArguments(self._call.signature, self._call.arguments.copy())
@@ -216,11 +213,8 @@ class _Pretraining:
             call.arguments["callbacks"] = callbacks
         progress = LoopProgress(round, finished_steps, uses_sections=is_enabled(self.blocks, "ft"))
         with progress, Patches() as patches:
-            if self._parsed is None:
-                patches.wrap(_module("global_vars"), "set_global_variables", set_global_variables, also_in=EVERYWHERE)
-            else:
-                _adopt_rank(as_bridge_config(self._parsed, self._container).dist, round)
-                self._adopt(self._parsed, round, progress, patches, callbacks)
+            _adopt_rank(as_bridge_config(self._args, self._container).dist, round)
+            self._adopt(round, progress, patches, callbacks)
             self._original(*call.args, **call.kwargs)
 
     def forget_round(self) -> None:
@@ -229,8 +223,8 @@ class _Pretraining:
 
     def adopt_rank_variable(self) -> None:
         """Keep a hot spare from passing for the rank with which it has parsed its arguments."""
-        if self._parsed is not None and "RANK" in os.environ:
-            as_bridge_config(self._parsed, self._container).dist.rank = int(os.environ["RANK"])
+        if "RANK" in os.environ:
+            as_bridge_config(self._args, self._container).dist.rank = int(os.environ["RANK"])
 
     def _restore(self) -> None:
         """Drop the last round's model, to which the configuration and the callbacks' context refer."""
@@ -238,16 +232,16 @@ class _Pretraining:
             baseline.restore()
         for name, value in self._context_fields.items():
             setattr(self._callbacks.callback_context, name, value)
-        _renew_queue()  # up to version 0.16, the baseline has the queue that the first round has used
 
-    def _adopt(self, args: Any, round: Round, progress: LoopProgress, patches: Patches, callbacks: Any) -> None:
+    def _adopt(self, round: Round, progress: LoopProgress, patches: Patches, callbacks: Any) -> None:
         """Write the job's settings into Megatron's options, and patch what the features in use need."""
+        args = self._args
         config = as_bridge_config(args, self._container)
         blocks = _blocks(args, config)
         was_async = config.checkpoint.async_save
         progress.relax_setup(config.dist)
         use_jobs_paths(config.checkpoint)
-        _settle_options(self.options or built_options(args, self._container), config, round)
+        _settle_options(self.options, config, round)
         adopt_job_settings(blocks, round)
         handler = _module("dist_signal_handler").DistributedSignalHandler
         progress.connect(patches, _module("ft_integration"), (*HOOKS, "shutdown"), handler)
@@ -261,7 +255,7 @@ class _Pretraining:
         watch_blend(patches, round, "--data-cache-path")
         connect_gloo_lazily(patches)
         if config.checkpoint.async_save and not was_async:  # the launcher has turned it on
-            config.checkpoint.use_persistent_ckpt_worker = True  # newer versions require that
+            config.checkpoint.use_persistent_ckpt_worker = True  # Megatron-LM requires that
         megatron = MegatronLM(round, config, callbacks)
         checkpoints = None
         if self._call_checkpoints is None:
@@ -430,12 +424,7 @@ def _follow_load(patches: Patches, config: Config, checkpoints: RoundCheckpoints
 
 
 def _forget_saves() -> None:
-    kill_workers(_module("async_utils")._async_calls_queue)
-    _renew_queue()
-
-
-def _renew_queue() -> None:
-    """A queue numbers its saves, and requires the same numbers on all ranks, including a replaced one."""
+    """A queue numbers its saves, and requires the same numbers on all ranks. Megatron-LM creates the next one."""
     saves = _module("async_utils")
-    if saves._async_calls_queue is not None:
-        saves._async_calls_queue = type(saves._async_calls_queue)()
+    kill_workers(saves._async_calls_queue)
+    saves._async_calls_queue = None

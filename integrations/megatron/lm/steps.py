@@ -2,7 +2,7 @@
 
 | Version | Set by the load | Advanced by the loop |
 |---|---|---|
-| up to 0.19 | `args.iteration` | `args.curr_iteration`, before each step |
+| 0.19 | `args.iteration` | `args.curr_iteration`, before each step |
 | 0.20 | `args.iteration` | the same, and `TrainState.iteration`, which starts at 0 even after a load |
 | from 0.21 | `TrainState.iteration` | the same |
 
@@ -40,7 +40,7 @@ def last_step(train: TrainOptions) -> int | None:
         return train.train_iters
     args = global_variable("_GLOBAL_ARGS")
     derived: int | None = getattr(args, "train_iters", None)
-    has_schedule = any(getattr(args, name, None) for name in ("step_batch_size_schedule", "rampup_batch_size"))
+    has_schedule = getattr(args, "step_batch_size_schedule", None)
     if derived is None and train.train_samples and not has_schedule:
         return train.train_samples // train.global_batch_size
     return derived

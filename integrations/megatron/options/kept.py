@@ -107,10 +107,10 @@ class KeptOptions:
             return origin
         return replace(origin, recipe=digests.recipe, data=digests.data)
 
-    def end_call(self, options: BuiltOptions | None) -> None:
-        """Go on to the next call. options: those that Megatron has used, if the script can reach them."""
+    def end_call(self, options: BuiltOptions) -> None:
+        """Go on to the next call. options: those that Megatron has used."""
         before = self._before_set_up
-        if before and options is not None:
+        if before:
             self._derived |= {name: value for name, value in options.read().items() if before.get(name) != value}
         self._call += 1
         self._earlier_names = set(self._record.values)

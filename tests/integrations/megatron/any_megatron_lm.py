@@ -1,6 +1,6 @@
-"""Megatron-LM's `pretrain()` with a tiny GPT, called as each version from 0.17 on requires.
+"""Megatron-LM's `pretrain()` with a tiny GPT, called as each version from 0.19 on requires.
 
-Most versions have no callbacks, so `forward_step` causes the faults and writes the reports of tiny_bridge.py.
+Version 0.19 has no callbacks, so `forward_step` causes the faults and writes the reports of tiny_bridge.py.
 
 home, enable: see tiny_bridge.py
 arguments: further command-line arguments
@@ -24,8 +24,6 @@ import torch
 from megatron.core.datasets.blended_megatron_dataset_builder import BlendedMegatronDatasetBuilder
 from megatron.core.datasets.gpt_dataset import GPTDataset, GPTDatasetConfig
 from megatron.core.enums import ModelType
-from megatron.core.models.gpt import GPTModel
-from megatron.core.models.gpt.gpt_layer_specs import get_gpt_layer_local_spec
 from megatron.core.package_info import MINOR
 from megatron.training import argument_utils, arguments, ft_integration, get_args, get_tokenizer, global_vars, pretrain
 
@@ -44,12 +42,6 @@ def datasets(sizes, vp_stage=None):
         tokenizer=get_tokenizer(), reset_position_ids=False, reset_attention_mask=False, eod_mask_loss=False,
     )  # fmt: skip
     return BlendedMegatronDatasetBuilder(GPTDataset, sizes, lambda: True, config).build()
-
-
-def model_provider(pre_process=True, post_process=True, **others):
-    args = get_args()
-    config = arguments.core_transformer_config_from_args(args)
-    return GPTModel(config, get_gpt_layer_local_spec(), args.padded_vocab_size, args.max_position_embeddings)
 
 
 def loss(mask, losses):
@@ -90,14 +82,7 @@ class Steps:
 
 
 def train(forward_step):
-    kind = ModelType.encoder_or_decoder
-    if MINOR == 17:
-        pretrain(datasets, model_provider, kind, forward_step)
-        return
     args = arguments.parse_and_validate_args()
-    if MINOR == 18:
-        pretrain(argument_utils.pretrain_cfg_container_from_args(args), datasets, model_provider, kind, forward_step)
-        return
     if MINOR >= 21:
         data = argument_utils.gpt_data_config_from_args(args)
         config = argument_utils.pretrain_cfg_container_from_args(args, data_cfg=data)
@@ -108,7 +93,7 @@ def train(forward_step):
     if MINOR == 20:
         global_vars.initialize_runtime_services(args, training=True)
         argument_utils.resolve_tokenizer_vocab_size(config, args.padded_vocab_size)
-    pretrain(config, datasets, kind, forward_step)
+    pretrain(config, datasets, ModelType.encoder_or_decoder, forward_step)
 
 
 if __name__ == "__main__":

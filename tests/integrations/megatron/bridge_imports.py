@@ -7,7 +7,6 @@ A job that has `engine_kernels` in its PYTHONPATH (fp8_jobs.py) gets Transformer
 
 import builtins
 import functools
-import importlib.metadata
 import importlib.util
 import linecache
 import os
@@ -17,18 +16,12 @@ from unittest import mock
 
 import torch
 
-IS_OLD = importlib.metadata.version("megatron-bridge") == "0.3.1"
 HAS_ENGINE = importlib.util.find_spec("transformer_engine_torch") is not None
 
 ABSENT = ("modelopt", "megatron.energon", "webdataset", "nvidia_resiliency_ext.inprocess")
 """Bridge 0.6 imports the last one, which the environment's newer nvidia-resiliency-ext no longer has."""
 if not HAS_ENGINE:
     ABSENT += ("transformer_engine",)
-ABSENT_FOR_OLD = (
-    "transformer_engine", "modelopt", "datasets", "wandb", "timm", "open_clip", "mlflow", "torchvision", "peft",
-    "accelerate", "qwen_vl_utils", "diffusers", "mistral_common", "megatron.core.ssm", "megatron.core.models.mamba",
-    "megatron.core.post_training", "megatron.core.extensions",
-)  # fmt: skip
 
 
 class Anything(type):
@@ -47,8 +40,6 @@ def nothing(*args, **kwargs): ...
 
 def needs_stand_in(name, frame):
     importer = frame.f_globals.get("__name__", "")
-    if IS_OLD:
-        return importer.startswith("megatron.bridge") and name.startswith(ABSENT_FOR_OLD)
     # An indented import is guarded. It fails as usual, so that Megatron uses its fallback.
     is_absent = importer.startswith("megatron.") and name.startswith(ABSENT)
     return is_absent and not linecache.getline(frame.f_code.co_filename, frame.f_lineno).startswith(" ")
@@ -82,14 +73,12 @@ def import_bridge():
     for name in ("megatron.bridge", "megatron.bridge.models", "megatron.bridge.recipes"):
         enter_package(name)
     models = sys.modules["megatron.bridge.models"]
-    if not IS_OLD:
-        import_module("megatron.bridge.models.conversion")  # first, because of an import cycle
+    import_module("megatron.bridge.models.conversion")  # first, because of an import cycle
     models.GPTModelProvider = import_module("megatron.bridge.models.gpt_provider").GPTModelProvider
     models.T5ModelProvider = import_module("megatron.bridge.models.t5_provider").T5ModelProvider
     for name in ("finetune", "gpt_step", "inprocess_restart"):
         import_module(f"megatron.bridge.training.{name}")
-    if not IS_OLD:
-        import_module("megatron.bridge.recipes.common")
+    import_module("megatron.bridge.recipes.common")
     import_module("megatron.bridge.peft.utils").HAVE_TE = HAS_ENGINE
     for name in ("train", "eval"):  # ModelOpt's function returns None unless the model is distilled
         sys.modules[f"megatron.bridge.training.{name}"].get_tensor_shapes_adjust_fn_for_distillation = nothing

@@ -1,7 +1,7 @@
 """Jobs that run Megatron's `pretrain()` on GPUs. All their processes are forked from one that has imported Bridge.
 
-Jobs use the current Bridge in build/cuda. With `old=True`, they use Bridge 0.3.1 and megatron-core 0.16.1.
-With `old="0.6"`, they use the set of packages cuda/bridge-0.6. Options with a `recipe` get Transformer Engine.
+Jobs use the current Bridge in build/cuda. With `old="0.6"`, they use the set of packages cuda/bridge-0.6.
+Options with a `recipe` get Transformer Engine.
 """
 
 import json
@@ -22,7 +22,6 @@ from . import fp8_jobs
 from .jobs import BRIDGES, DEADLINE_S, options, size_of, weights
 
 HERE = Path(__file__).resolve().parent
-OLD_BRIDGE = HERE.parents[2] / "build" / "old-bridge"
 _undisturbed = {}
 _plain_states = {}
 
@@ -43,12 +42,8 @@ def package_set(series):
 def environment(gpus, temporary=None, *, old=False, engine=False):
     """Return the variables of a job on `gpus`. `temporary` is its directory for temporary files."""
     paths = [Path(harness.__file__).parent]
-    if isinstance(old, str):
+    if old:
         paths.append(python_path(package_set(old)))
-    elif old:
-        if not OLD_BRIDGE.exists():
-            pytest.skip(f"{OLD_BRIDGE} does not exist; bin/test installs it")
-        paths.append(OLD_BRIDGE)
     env = fp8_jobs.engine_environment(gpus, *paths) if engine else gpus.environment(*paths)
     env["TORCHDYNAMO_DISABLE"] = "1"
     if temporary is not None:
@@ -80,13 +75,13 @@ def pretrain(temporary, gpus, launch, tmp_path):
     """Return a function that starts tiny_bridge.py or another `script`: `pretrain(options, nproc=2, **settings)`.
 
     Jobs with the same `home` share their checkpoints and their record of faults. `through` precedes the script.
-    A job that asks for Bridge's manager or for Bridge 0.3 is to resume from what Bridge has written. So it has no
-    standby checkpoints, unless it gets `standby_interval` or `replication`.
+    A job that asks for Bridge's manager is to resume from what Bridge has written. So it has no standby checkpoints,
+    unless it gets `standby_interval` or `replication`.
     """
 
     def start(given, *, nproc=2, home="home", through=(), old=False, script="tiny_bridge.py", env=None, **settings):
         nodes = settings.get("nodes", ())
-        tests_bridges_writer = old is True or BRIDGES["custom_manager_class"] in json.dumps(given)
+        tests_bridges_writer = BRIDGES["custom_manager_class"] in json.dumps(given)
         if tests_bridges_writer and "replication" not in settings:
             settings.setdefault("standby_interval", "off")
         job = launch(

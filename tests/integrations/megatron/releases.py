@@ -10,8 +10,6 @@ def old_of(release):
     if release == NEWEST:
         return False
     pins = {f"megatron-bridge=={release.bridge}", f"megatron-core=={release.core}"}
-    if pins <= set((HERE / "requirements.txt").read_text().split()):
-        return True
     for path in (HERE.parent / "packages/cuda").rglob("bridge-*.txt"):
         if pins <= set(path.read_text().split()):
             return path.stem.removeprefix("bridge-")
@@ -21,4 +19,4 @@ def old_of(release):
 def is_only_for_release(release):
     """Whether only `bin/test --release` installs the release's packages."""
     old = old_of(release)
-    return isinstance(old, str) and package_set(old).startswith("cuda/release/")
+    return bool(old) and package_set(old).startswith("cuda/release/")

@@ -244,31 +244,10 @@ def test_the_framework_option_attaches_to_an_unedited_script(pretrain, undisturb
 @pytest.mark.release
 def test_bridges_caches_are_reset_in_a_resilient_function_without_the_adapter(pretrain, undisturbed):
     given = options("dp", ("raise:1:3", "raise:0:5", "kill:0:7"), train=SHORT, checkpoint={"save_interval": 2})
-    job = pretrain({**given, "enable": False, "decorated": True}, old=True)
+    job = pretrain({**given, "enable": False, "decorated": True})
     assert job.wait_end(DEADLINE_S) == 0
     assert resumed_from(job) == [0, 2, 4, 6]
-    assert weights(job) == undisturbed("dp", old=True, train=SHORT)
-
-
-@pytest.mark.release
-def test_the_old_bridge_survives_faults_with_all_blocks(pretrain, undisturbed):
-    given = options(
-        "dp",
-        ("nan:1:3", "kill_in_save:0:4", "raise:1:7", "preempt:1:9"),
-        ft={"enable_ft_package": True},
-        inprocess_restart={"enabled": True},
-        nvrx_straggler={"enabled": True},
-        rerun_state_machine={"rerun_mode": "validate_results"},
-        checkpoint={"async_save": True, "save_interval": 2},
-        train=SHORT,
-    )
-    job = pretrain(given, old=True)
-    assert job.wait_end(DEADLINE_S) == 128 + signal.SIGTERM
-    assert verdicts(job) == {(3, 1, "transient")}
-    job = pretrain(given, old=True)
-    assert job.wait_end(DEADLINE_S) == 0
-    assert resumed_from(job)[-1] == 9
-    assert weights(job) == undisturbed("dp", old=True, train=SHORT)
+    assert weights(job) == undisturbed("dp", train=SHORT)
 
 
 @pytest.mark.not_exact

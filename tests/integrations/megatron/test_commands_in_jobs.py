@@ -45,24 +45,17 @@ def test_bridge_obeys_all_commands_and_ends_with_the_bits_of_an_undisturbed_run(
 
 
 @pytest.mark.release
-@pytest.mark.parametrize(
-    ("has_save", "is_async", "old"),
-    [
-        (True, False, False),
-        in_release(False, True, False),
-        in_release(True, False, True),
-    ],
-)
-def test_bridges_own_writer_saves_on_request(pretrain, undisturbed, tmp_path, has_save, is_async, old):
+@pytest.mark.parametrize(("has_save", "is_async"), [(True, False), in_release(False, True)])
+def test_bridges_own_writer_saves_on_request(pretrain, undisturbed, tmp_path, has_save, is_async):
     root = tmp_path / "home" / "checkpoints"
-    checkpoint = {**({} if old else BRIDGES | LOCAL), "async_save": is_async, "save_interval": 4}
-    job = pretrain(options("dp", holds(3), checkpoint=checkpoint), old=old, **({"save": root} if has_save else {}))
+    checkpoint = {**BRIDGES, **LOCAL, "async_save": is_async, "save_interval": 4}
+    job = pretrain(options("dp", holds(3), checkpoint=checkpoint), **({"save": root} if has_save else {}))
     wait_before(job, 3)
     assert "no checkpoint of that step" in ask(job, "rollback", 3, code=1)
     ask(job, "set", "save_interval=7", "most_recent_k=2")
     assert "the framework has saved step" in save(job, 3, "--keep")
     assert job.wait_end(DEADLINE_S) == 0, job.output()
-    assert weights(job) == undisturbed(old=old)
+    assert weights(job) == undisturbed()
     assert (saved(job, "checkpoint"), steps_in(root)) == ([3, 7, 14, 20], [3, 14, 20])
 
 

@@ -68,8 +68,7 @@ def test_a_link_stays_and_a_missing_input_is_an_error(tmp_path):
         (tmp_path / "input").read_text()
 
 
-@pytest.mark.parametrize(("module", "name"), data_files.PACKERS.items())
-def test_packed_data_appears_only_with_its_metadata(patched, tmp_path, module, name):
+def test_packed_data_appears_only_with_its_metadata(patched, tmp_path):
     def pack(input_path, output_path, output_metadata_path):
         output_path.write_text("rows")
         with output_metadata_path.open(mode="r") as file:
@@ -79,7 +78,7 @@ def test_packed_data_appears_only_with_its_metadata(patched, tmp_path, module, n
                 raise FULL
             json.dump([*entries, input_path], file)
 
-    pack = getattr(patched(module, **{name: pack}), name)
+    pack = patched(data_files.PACKER, prepare_gpt_sft_packed_data=pack).prepare_gpt_sft_packed_data
     metadata = tmp_path / "metadata.json"
     metadata.write_text('["training"]')
     with pytest.raises(OSError, match="quota"):

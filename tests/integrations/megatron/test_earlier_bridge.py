@@ -36,7 +36,6 @@ def install(monkeypatch):
 @pytest.mark.parametrize(
     ("version", "obstacle"),
     [
-        ("0.5.1", Mentions("0.6", "0.5.1")),
         ("0.6.0rc0+abc", None),
         ("0.7.0", None),
         ("0.10.0", Mentions("0.10.0", HELPERS[0])),

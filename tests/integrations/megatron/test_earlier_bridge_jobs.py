@@ -14,7 +14,7 @@ from .writer_jobs import lines, release, run, steps
 pytestmark = [pytest.mark.fault, pytest.mark.xdist_group("bridge")]
 
 SERIES = "0.6"
-FURTHER_SERIES = [old_of(each) for each in RELEASES[:-1] if each.has_writer and old_of(each) != SERIES]
+FURTHER_SERIES = [old_of(each) for each in RELEASES[:-1] if old_of(each) != SERIES]
 STOPPED = 128 + signal.SIGTERM
 STRICT_LOAD = {"save": None, "dist_ckpt_strictness": "raise_all"}
 

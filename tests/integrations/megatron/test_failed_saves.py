@@ -137,7 +137,6 @@ def test_a_spare_replaces_a_node_whose_mount_is_read_only(pretrain, undisturbed,
         pytest.param(True, False, marks=release),
         pytest.param(False, "0.6", marks=release),
         pytest.param(True, "0.6", marks=release),
-        pytest.param(False, True, marks=release),
     ],
 )
 def test_a_failed_save_changes_nothing_and_is_retried(pretrain, undisturbed, save, is_async, old):
@@ -146,12 +145,12 @@ def test_a_failed_save_changes_nothing_and_is_retried(pretrain, undisturbed, sav
     checkpoint = own_writer(is_async=is_async, save_interval=4, most_recent_k=2)
     train = {"train_iters": 11}
     given = options("dp", faults, train=train, checkpoint=checkpoint, logger={"log_progress": True})
-    job = run(pretrain, given | {"reports_saves": old is not True}, old=old)
+    job = run(pretrain, given | {"reports_saves": True}, old=old)
     assert (resumed_from(job), weights(job)) == ([0], undisturbed(train=train, old=old))
     assert logged(job, "save_failed") == [Mentions("step 8", str(save), FULL), Mentions("step 10", str(save))]
     assert directories(save) == steps(job) == [4, 11]
     assert job.output().count("successfully saved checkpoint") == 2
-    assert old is True or tracked_in_callbacks(job) == [4, 11]
+    assert tracked_in_callbacks(job) == [4, 11]
     assert lines(job, "2 of 4 checkpoints committed")
     assert not list(save.glob("*uncommitted*"))
 

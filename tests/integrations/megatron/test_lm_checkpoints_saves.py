@@ -1,14 +1,12 @@
 """Megatron-LM's own saves and their state, with stand-ins for versions and features that the jobs cannot run."""
 
-import sys
 from argparse import Namespace
 from pathlib import Path
-from types import ModuleType, SimpleNamespace
+from types import SimpleNamespace
 
 import pytest
 
 from perdure.checkpoint_io.format.names import TRACKER
-from perdure.integrations.megatron.lm import pretrain as megatron_lm
 from perdure.integrations.megatron.lm.checkpointing import is_frozen
 from perdure.integrations.megatron.lm.options import as_bridge_config
 
@@ -60,14 +58,3 @@ def test_a_checkpoint_is_committed_only_after_a_teachers_logits(megatron):
 def test_a_teacher_that_trains_is_resumed_like_any_other_job():
     container = SimpleNamespace(offline_distillation=SimpleNamespace(teacher_save=object()))
     assert not is_frozen(as_bridge_config(Namespace(), container))
-
-
-def test_each_round_of_an_older_version_gets_a_new_queue(monkeypatch):
-    saves = ModuleType("megatron.training.async_utils")
-    first = saves._async_calls_queue = set()
-    monkeypatch.setitem(sys.modules, saves.__name__, saves)
-    call = object.__new__(megatron_lm._Pretraining)
-    call._baselines = [megatron_lm.GlobalsBaseline(saves.__name__)]
-    call._context_fields = {}
-    call._restore()
-    assert saves._async_calls_queue is not first

@@ -50,8 +50,7 @@ def test_the_step_is_right_whichever_counter_a_version_advances(install, counter
     [
         ({"train_iters": None}, 9),
         ({"train_iters": None, "step_batch_size_schedule": "0:2 100:4"}, None),
-        ({"train_iters": None, "rampup_batch_size": [2, 2, 8]}, None),
-        ({"train_iters": 11, "rampup_batch_size": [2, 2, 8]}, 11),
+        ({"train_iters": 11, "step_batch_size_schedule": "0:2 100:4"}, 11),
     ],
 )
 def test_the_last_step_follows_from_the_samples_unless_the_batch_grows(install, arguments, step):

@@ -47,16 +47,12 @@ def config_with(save="/save", **dataset):
     ],
 )
 def test_bridge_must_read_the_state_that_it_writes(monkeypatch, fields, restores):
-    monkeypatch.setitem(sys.modules, checkpointing.SETUP, SimpleNamespace(maybe_load_dataloader_state=None))
     monkeypatch.setitem(sys.modules, checkpointing.CHECKPOINTING, SimpleNamespace())
     bridge = checkpointing.Bridge(SimpleNamespace(cfg=config_with(**fields)), None)
     assert bridge.restores_loader is restores
-    monkeypatch.setitem(sys.modules, checkpointing.SETUP, SimpleNamespace())  # before Bridge 0.6
-    assert not bridge.restores_loader
 
 
-def test_the_launcher_may_set_save_after_the_script_is_judged(monkeypatch):
-    monkeypatch.setitem(sys.modules, checkpointing.SETUP, SimpleNamespace(maybe_load_dataloader_state=None))
+def test_the_launcher_may_set_save_after_the_script_is_judged():
     assert checkpointing._restores_loader(config_with(save=None))
 
 

@@ -9,6 +9,7 @@ from tensorboard.backend.event_processing.event_accumulator import EventAccumula
 
 from ...faults.operator_commands import ask, steps_in
 from ...faults.restart_parts import assert_divided, restarts_in
+from ...mentions import Mentions
 from ...suites import in_release
 from .held_jobs import holds, save, saved, wait_before
 from .jobs import DEADLINE_S, processes, reports, resume_results, resumed_from, tracked_step, weights
@@ -240,3 +241,16 @@ def test_a_checkpoint_that_holds_another_step_is_refused(pretrain, base, tmp_pat
     job = pretrain({"arguments": f"{SAVES} --load checkpoints"}, nproc=1, script=SCRIPT, max_iterations=1)
     assert job.wait_end(DEADLINE_S) != 0
     assert "at step 2 after Megatron-LM's load, but the round resumes from step 8" in job.output()
+
+
+def test_a_call_without_the_global_arguments_ends_the_job(pretrain, tmp_path):
+    script = tmp_path / "without_arguments.py"
+    script.write_text(
+        "import perdure.megatron\n"
+        "perdure.megatron.enable()\n"
+        "from megatron.training import pretrain\n"
+        "pretrain(None, None, None, None)\n"
+    )
+    job = pretrain({}, script=script, nproc=1)
+    assert job.wait_end(DEADLINE_S) == 78, job.output()
+    assert job.reason() == Mentions("parse_and_validate_args", "--plain")

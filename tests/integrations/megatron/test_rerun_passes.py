@@ -98,13 +98,6 @@ def test_a_transient_nan_counts_only_against_a_stage_that_is_known(pretrain, und
 
 
 @pytest.mark.release
-def test_an_older_bridge_finds_the_stage(pretrain):
-    given = options("pp", ["gpu:forward:0:3:0"], train=STEPS, rerun_state_machine=CHECKED["rerun_state_machine"])
-    job = run(pretrain, given, 2, old=True)
-    assert (root_causes(job), diagnosed(job, "persistent")) == ([0], {(3, 0)})
-
-
-@pytest.mark.release
 def test_megatron_lm_finds_the_stage(pretrain, plain):
     arguments = "--num-layers 3 --pipeline-model-parallel-size 3 --train-iters 5"
     given = {"arguments": f"{arguments} --rerun-mode validate_results", "faults": ["gpu:forward:1:3:0"]}

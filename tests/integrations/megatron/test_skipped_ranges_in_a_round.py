@@ -22,7 +22,6 @@ RECORDED = Path(__file__).parents[2] / "stored" / "training-2"
 def loop(monkeypatch):
     module = SimpleNamespace(dummy_train_step=lambda loader: None)
     monkeypatch.setitem(sys.modules, skips.LM_LOOP, module)
-    monkeypatch.setitem(sys.modules, "megatron.core.package_info", SimpleNamespace(MAJOR=0, MINOR=19))
     monkeypatch.setattr(skips, "report_skip_options", Mock())
     monkeypatch.setattr(skips, "refuse_script", RuntimeError)
     monkeypatch.setattr(skips, "skips_of", lambda round: ((Skip(30, 0),), (SkipRange(3, 4), SkipRange(11, 13))))

@@ -71,7 +71,7 @@ def test_an_fp8_job_needs_no_setting(pretrain, plain_states):
 
 @pytest.mark.parametrize("writer", [RARE, {"save_interval": 500}], ids=["bridge", "perdure"])
 def test_only_a_checkpoint_creates_the_save_of_a_fine_tuning(pretrain, plain, writer):
-    first = {"pretrained_checkpoint": base_model(plain, old=False), "load": None}
+    first = {"pretrained_checkpoint": base_model(plain), "load": None}
     train = {"train_iters": 5}
     given = options("dp", (*held_jobs.holds(3), "barrier:4", "kill:0:4"), train=train, checkpoint=first | writer)
     job = pretrain(given | {"lora": True})
@@ -88,7 +88,7 @@ def test_only_a_checkpoint_creates_the_save_of_a_fine_tuning(pretrain, plain, wr
 
 @release
 def test_a_fine_tuning_that_cannot_use_its_only_checkpoint_never_starts_from_random_weights(pretrain, plain):
-    first = {"pretrained_checkpoint": base_model(plain, old=False), "load": None}
+    first = {"pretrained_checkpoint": base_model(plain), "load": None}
     run(pretrain, options("dp", ("raise:0:2",), checkpoint=first | RARE), code=None, nproc=1, max_iterations=1)
     job = run(pretrain, options(checkpoint=RARE), code=1, nproc=2)
     assert job.reason() == Mentions("only a standby checkpoint", first["pretrained_checkpoint"])

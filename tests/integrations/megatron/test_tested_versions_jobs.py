@@ -1,6 +1,6 @@
 """Each tested version of Bridge and Megatron-LM goes through a failed save, a kill and a second job.
 
-All jobs keep Megatron's writer, which is the only one for the older versions.
+All jobs keep Megatron's writer, which is the only one for Megatron-LM before 0.21.
 """
 
 import pytest
@@ -50,9 +50,8 @@ def test_bridge(pretrain, undisturbed, version):
 
 
 @release
-@pytest.mark.parametrize("version", [each for each in RELEASES if each.has_megatron_lm], ids=lambda each: each.core)
-def test_megatron_lm(pretrain, plain, tmp_path, version):
-    (tmp_path / "home/checkpoints").mkdir(parents=True)  # version 0.17 does not create it for its progress log
+@pytest.mark.parametrize("version", RELEASES, ids=lambda each: each.core)
+def test_megatron_lm(pretrain, plain, version):
     saves = f"{SAVES} --save-interval 4 --no-ckpt-fully-parallel-save --exit-interval 7 --log-progress"
     given = {"arguments": f"--train-samples 36 {saves}", "faults": FAULTS}
     job = run_two_jobs(pretrain, given, script=MEGATRON_LM, old=old_of(version))

@@ -22,7 +22,6 @@ from perdure.protocol.patching.patches import Patches
 
 from ...checkpoint_io.sample_checkpoints import flip_bit
 from ...mentions import Mentions
-from ...suites import in_release
 from ...tree import ROOT
 from . import lm_jobs
 from .jobs import BRIDGES, options, reports, resumed_from, weights
@@ -184,10 +183,9 @@ def test_the_ranks_share_the_files_of_the_format_torch(tmp_path):
 
 @pytest.mark.fault
 @pytest.mark.xdist_group("bridge")
-@pytest.mark.parametrize("old", [False, in_release(True)])
-def test_bridge_falls_back_from_its_own_checkpoints_but_not_from_a_base_model(pretrain, plain, old):
-    given = options("pp", train={"train_iters": 6}, checkpoint={"save_interval": 2} | ({} if old else BRIDGES))
-    first = plain(given, home="home", old=old)
+def test_bridge_falls_back_from_its_own_checkpoints_but_not_from_a_base_model(pretrain, plain):
+    given = options("pp", train={"train_iters": 6}, checkpoint={"save_interval": 2} | BRIDGES)
+    first = plain(given, home="home")
     expected = weights(first)
     root = first.home / "checkpoints"
     for step in (4, 6):
@@ -195,12 +193,12 @@ def test_bridge_falls_back_from_its_own_checkpoints_but_not_from_a_base_model(pr
     files = sorted(root.rglob("*"))
 
     only_base = {"pretrained_checkpoint": str(root), "save": None, "load": None}
-    job = run(pretrain, options("pp", checkpoint=only_base), 1, home="tuned", old=old)
+    job = run(pretrain, options("pp", checkpoint=only_base), 1, home="tuned")
     assert job.reason() == Mentions("iter_0000006 is damaged", "__1_0.distcp")
     assert not (job.home / "reports.jsonl").exists()
     assert sorted(root.rglob("*")) == files
 
-    job = run(pretrain, given, old=old, max_iterations=2)
+    job = run(pretrain, given, max_iterations=2)
     assert lines(job, "is damaged, and is not used") == [Mentions("iter_0000006"), Mentions("iter_0000004")]
     assert resumed_from(job) == [0, 2]
     assert (len(reports(job, "end")), weights(job)) == (4, expected)

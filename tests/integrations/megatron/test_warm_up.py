@@ -80,7 +80,6 @@ def extra_calls(job):
         pytest.param(two_stages() | {"draws_in_loader": True}, 2, False, id="random-batches", marks=release),
         pytest.param(two_stages(inprocess_restart=IN_PROCESS), 2, False, id="in-process", marks=release),
         pytest.param(two_stages(), 2, "0.6", id="bridge-0.6", marks=release),
-        pytest.param(two_stages(), 2, "0.4", id="bridge-0.4", marks=release),
     ],
 )
 def test_a_resume_keeps_the_bits_of_plain_bridge(pretrain, plain, given, nproc, old):

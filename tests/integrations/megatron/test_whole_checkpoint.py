@@ -56,7 +56,7 @@ def test_a_job_goes_through_a_kill_and_a_stop_and_is_not_repeated(pretrain, undi
 
 def test_it_resumes_from_the_whole_checkpoint_although_later_ones_have_the_weights(pretrain, plain):
     """The second job loses its memory together with its process, as after the loss of a node."""
-    first = {"pretrained_checkpoint": base_model(plain, old=False), "load": None}
+    first = {"pretrained_checkpoint": base_model(plain), "load": None}
     given = options("dp", ("preempt:0:3", "raise:0:8"), train=SHORT, checkpoint=ONLY_WEIGHTS | first)
     run(pretrain, given, STOPPED, nproc=1)
     job = run(pretrain, given, None, nproc=1, standby_interval=100, max_iterations=1)

@@ -32,15 +32,12 @@ def set_aside(job):
     return sorted(os.listdir(job.home / "checkpoints" / "superseded"))
 
 
-@pytest.mark.parametrize("old", [False, pytest.param("0.6", marks=release), pytest.param(True, marks=release)])
+@pytest.mark.parametrize("old", [False, pytest.param("0.6", marks=release)])
 def test_an_idle_worker_is_replaced_and_a_busy_one_costs_no_step(pretrain, undisturbed, old):
-    # Only the second rank gets a new queue. The first save of an old Bridge starts its worker.
-    idle = [] if old is True else ["kill_worker:1:2"]
-    given = options("dp", [*idle, "block_write:0:8", "kill_worker:0:9"], train=SHORT, checkpoint=ASYNC)
-    if old is True:
-        given["blocks"]["checkpoint"] = ASYNC | {"save_interval": 4, "use_persistent_ckpt_worker": True}
+    faults = ["kill_worker:1:2", "block_write:0:8", "kill_worker:0:9"]  # only the second rank gets a new queue
+    given = options("dp", faults, train=SHORT, checkpoint=ASYNC)
     job = run(pretrain, given, standby_interval="off", old=old)
-    assert lines(job, "no save was pending") == [Mentions("SIGKILL")] * len(idle)
+    assert lines(job, "no save was pending") == [Mentions("SIGKILL")]
     assert lines(job, "are lost") == [Mentions("save worker", "SIGKILL")]
     assert (resumed_from(job), weights(job)) == ([0, 9], undisturbed(train=SHORT, old=old))
     assert (steps(job), set_aside(job)) == ([4, 9, 10], [])

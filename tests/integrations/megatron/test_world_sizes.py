@@ -1,6 +1,5 @@
 """The world sizes that follow from Megatron's configuration."""
 
-import sys
 from types import SimpleNamespace
 
 import pytest
@@ -19,16 +18,13 @@ from perdure.integrations.megatron.world_sizes import allowed_sizes
             {"expert_model_parallel_size": 4, "tensor_model_parallel_size": 2, "expert_tensor_parallel_size": 1},
             [4, 8, 12],
         ),
-        ({"rampup_batch_size": [12, 6, 1000]}, [1, 3]),
         ({"eval_global_batch_size": 8}, [1, 2, 4]),
         ({"num_distributed_optimizer_instances": 3}, [3, 6, 12]),
         ({"decrease_batch_size_if_needed": True, "pipeline_model_parallel_size": 2}, [2, 4, 6, 8, 10, 12]),
         ({"expert_model_parallel_size": 5}, [5, 10]),
     ],
 )
-def test_sizes_up_to_twelve(fields, sizes, monkeypatch):
-    calculators = SimpleNamespace(RampupBatchsizeNumMicroBatchesCalculator=object)
-    monkeypatch.setitem(sys.modules, "megatron.core.num_microbatches_calculator", calculators)
+def test_sizes_up_to_twelve(fields, sizes):
     settings = allowed_sizes(*[SimpleNamespace(global_batch_size=24, micro_batch_size=2, **fields)] * 5)
     multiple, largest = settings.get("world_size_multiple_of", 1), settings.get("world_size_divisor_of", 0)
     assert [size for size in range(multiple, 13, multiple) if largest % size == 0] == sizes

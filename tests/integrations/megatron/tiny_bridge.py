@@ -9,7 +9,7 @@ reports_batches: use a step function that reads and reports a batch on every sta
 lora: train LoRA adapters with `finetune()`. If `pretrained_checkpoint` is "qwen", that is a Hugging Face model.
 
 The configuration is the base of Bridge's recipes (bf16, the distributed optimizer, both overlaps) with an indexed data
-set. With Bridge 0.3.1, it is that of examples/megatron_bridge.py.
+set.
 """
 
 import hashlib
@@ -108,11 +108,7 @@ def hugging_face_model(directory):
 
 
 def configuration(blocks):
-    if bridge_imports.IS_OLD:
-        config = tiny_gpt()
-        config.checkpoint.most_recent_k = -1  # keep all checkpoints, as the recipe does
-    else:
-        config = recipe()
+    config = recipe()
     if blocks.get("checkpoint", {}).get("pretrained_checkpoint") == "qwen":
         config.model = hugging_face_model("qwen")
     for name, fields in blocks.items():
@@ -284,7 +280,7 @@ def main(options, callbacks=()):
             from megatron.bridge.peft.lora import LoRA
 
             config.peft = LoRA(dim=4)
-        entry_point = finetune if has_lora and not bridge_imports.IS_OLD else pretrain  # the old one has no callbacks
+        entry_point = finetune if has_lora else pretrain
         entry_point(config, step, callbacks=[Faults(**options), *callbacks])
 
     perdure.resilient(lambda round: train())() if is_decorated else train()

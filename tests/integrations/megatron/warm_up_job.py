@@ -97,8 +97,8 @@ class Observed(Callback):
 
 
 def auxiliary_losses():
-    logging = sys.modules.get("megatron.core.transformer.moe.moe_logging")
-    metrics = logging.get_moe_metrics_tracker().metrics if logging else {}
+    logging = sys.modules["megatron.core.transformer.moe.moe_logging"]
+    metrics = logging.get_moe_metrics_tracker().metrics
     return {name: entry.values.tolist() for name, entry in metrics.items() if entry.values.any()}
 
 

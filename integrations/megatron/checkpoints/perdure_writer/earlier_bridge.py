@@ -11,7 +11,6 @@ from .....protocol.host.versions import numbers
 from .version_checks import CHECKPOINTING, bridge_release, bridge_version
 
 HELPERS = ("_checkpoint_dp_cp_group", "_uses_distributed_optimizer")
-OLDEST = (0, 6)
 WITH_HELPERS = (0, 8)
 
 
@@ -25,10 +24,7 @@ def version_obstacle(config: Any) -> str | None:
     missing = _missing_helpers()
     if not missing:
         return None
-    version = numbers(bridge_version())
-    if version < OLDEST:
-        return f"perdure's writer needs at least Bridge 0.6, but this is {bridge_release()}"
-    if version >= WITH_HELPERS:
+    if numbers(bridge_version()) >= WITH_HELPERS:
         return f"{bridge_release()} lacks {CHECKPOINTING}.{missing[0]}, which perdure's writer needs"
     uncovered = {
         # The load would look for Muon's state in a separate file.

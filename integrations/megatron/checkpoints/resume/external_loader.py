@@ -159,7 +159,7 @@ class _Loaders:
         self._consumed = int(call.get(0, "consumed_samples"))
         self._until_loop.close()
         skipped = getattr(self._framework.config.train, "iterations_to_skip", ())
-        if self._step + 1 in skipped or self._step in skipped:  # older versions count from 0
+        if self._step + 1 in skipped:
             self._begin()
 
     def _begin(self) -> None:

@@ -95,8 +95,7 @@ def gather_weights(loop: LoopArguments) -> None:
         for chunk in chunks:
             for group in (*chunk.bucket_groups, *chunk.expert_parallel_bucket_groups):
                 patches.callback(setattr, group, "param_gather_dispatched", group.param_gather_dispatched)
-        if hasattr(loop["optimizer"], "prepare_model_params_for_param_sync"):
-            loop["optimizer"].prepare_model_params_for_param_sync()
+        loop["optimizer"].prepare_model_params_for_param_sync()
         for chunk in chunks:
             chunk.start_param_sync(force_sync=True)
 
@@ -127,9 +126,6 @@ def find_unsaved(framework: Framework, loop: LoopArguments) -> str | None:
         return "Megatron's local save does not support ModelOpt"
     if hasattr(optimizer, "save_state_dict_to_file"):
         return f"this version of {type(optimizer).__name__} writes its state to a separate file"
-    reuses_gradients = any(chunk.ddp_config.reuse_grad_buf_for_mxfp8_param_ag for chunk in _overlapping_chunks(loop))
-    if reuses_gradients and not hasattr(optimizer, "prepare_model_params_for_param_sync"):
-        return "this version of Megatron cannot gather MXFP8 weights between two steps"
     return None
 
 

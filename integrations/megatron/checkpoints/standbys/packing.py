@@ -16,7 +16,7 @@ from importlib import import_module
 from itertools import chain
 from math import prod
 from operator import or_  # pyright: ignore[reportUnknownVariableType]
-from typing import Any, NamedTuple, TypeVar, cast
+from typing import Any, NamedTuple, cast
 from weakref import WeakKeyDictionary
 
 import torch
@@ -26,7 +26,7 @@ from .....checkpoint_io.state.sharded import KeptEntries
 from .....protocol.patching.internals import Internals
 from .....worker_runtime import Round
 from .....worker_runtime.training.checkpointer import checkpointer_of
-from ...tested_versions import CORES_WITH_WRITER
+from ...tested_versions import CORES
 from ..collectives import distributed, gathered
 
 CORE = "megatron.core.dist_checkpointing"
@@ -40,10 +40,9 @@ PACKING_INTERNALS = Internals(
         f"{CORE}.mapping": ("ShardedTensor", "apply_factory_merges"),
         f"{CORE}.utils": ("extract_sharded_base",),
     },
-    f"Use a version that they are tested with ({CORES_WITH_WRITER})",
+    f"Use a version that they are tested with ({CORES})",
 )
 
-T = TypeVar("T")
 Shapes = Mapping[str, tuple[tuple[int, ...], torch.dtype]]
 """The shape and the dtype of a rank's tensors, by name."""
 
@@ -107,7 +106,7 @@ class _Serialized:
         return partial(torch.load, map_location="cpu", weights_only=False), (self._file,)
 
 
-def _merged(parts: Iterable[Mapping[str, T]]) -> dict[str, T]:
+def _merged[T](parts: Iterable[Mapping[str, T]]) -> dict[str, T]:
     return {name: value for part in parts for name, value in part.items()}
 
 

@@ -171,7 +171,7 @@ ASSUMPTIONS = (
         (f"{BRIDGE}.pretrain:pretrain", f"{BRIDGE}.pretrain:_pretrain"),
     ),
     Assumption(
-        "Megatron-LM's pretrain() uses the global arguments, or parses them and calls set_global_variables.",
+        "Megatron-LM's pretrain() uses the global arguments, which the script has set before.",
         ("lm/pretrain.py",),
         (f"{LM}.training:pretrain", f"{LM}.global_vars:set_global_variables"),
     ),
