@@ -326,7 +326,7 @@ def test_every_word_of_the_heartbeat_page_is_read() -> None:
 
 @shares_parsed_files
 def test_names_that_some_builds_of_python_lack_come_from_syscalls() -> None:
-    """conda-forge's Python 3.11 lacks these names, so only protocol/host/syscalls.py may use them."""
+    """conda-forge's Python lacks these names, so only protocol/host/syscalls.py may use them."""
     names = re.compile(r"pidfd_\w+|P_PIDFD|memfd_create|MFD_\w+|F_\w*SEAL\w*|copy_file_range|RWF_\w+")
     optional = re.compile(rf"(os|signal|fcntl)\.({names.pattern})")
     wrong: list[str] = []

@@ -380,8 +380,8 @@ def close() -> None:
 def _at_exit() -> None:
     if _ProcessState.pid == os.getpid():
         _ProcessState.exiting = True
-        # The interpreter sets `last_type` after an uncaught exception.
-        if hasattr(sys, "last_type"):
+        # The interpreter sets `last_exc` after an uncaught exception.
+        if hasattr(sys, "last_exc"):
             _close()
         else:
             close()

@@ -118,7 +118,7 @@ def _in_two_threads(copies: list[Copy], nbytes: int) -> Generator[None]:
             if second.is_alive():
                 second.join()
         finally:
-            with helping:  # if a signal handler raises in `join`, Python 3.11 wrongly considers the thread ended
+            with helping:  # if a signal handler raises in `join`, Python 3.12 wrongly considers the thread ended
                 pass
     if errors:
         raise errors.pop()

@@ -174,7 +174,7 @@ class _Written(pickle.Pickler):
             module, *names = type(obj).__module__, *type(obj).__qualname__.split(".")
             self.outer.update(".".join((module, *names[:count])) for count in range(1, len(names)))
             if type(obj).__reduce_ex__.__module__ == "enum":
-                # Python 3.11.2 pickles a member as a call of `getattr`, which the reader refuses.
+                # `enum.pickle_by_enum_name` pickles a member as a call of `getattr`, which the reader refuses.
                 return type(obj), (obj.value,)
         if isinstance(obj, type | types.FunctionType | types.BuiltinFunctionType):
             self._see(obj)

@@ -36,7 +36,6 @@ from ...controller.service import Controller, ControllerOptions
 from ...launchers.slurm_site import check_no_kill, check_requeue
 from ...protocol.config.rules import ConfigurationError
 from ...protocol.exit_codes import ExitCode
-from ...protocol.host.children import release_gil_during_starts
 from ...protocol.host.directory_trial import TRIAL_S, let_trials_finish, within
 from ...protocol.host.interfaces import NoSuchInterface, address_of_interface
 from ...protocol.host.limited_reads import FileTooLarge, read_limited
@@ -478,7 +477,6 @@ def _run_controller(
             with suppress(FileNotFoundError, FileTooLarge):
                 memory.journal.keep(path.name, read_limited(path), mode, is_written=True)
         gc.set_threshold(COLLECT_AFTER)
-        release_gil_during_starts()
         try:
             code = trio.run(Controller(options, directory, keys, memory, logbook).run)
         finally:

@@ -193,14 +193,6 @@ class Rule:
     """If set, the rule runs only when this timer fires."""
 
 
-# Aliases for the tests below, because enum member lookup is slow in Python 3.11.
-_SAVES = Timer.SAVES
-_GROW = Timer.GROW
-_STALL = Timer.STALL
-_STALLED_NODE = Timer.STALLED_NODE
-_OVERWRITE = Timer.OVERWRITE
-
-
 def _reporting(act: Callable[[JobState], bool], when: Callable[[JobState], object]) -> Rule:
     """Return a rule of the risk report, which only records and logs."""
     return Rule(optional_parts.guarded(OptionalPart.RISK_REPORT, act), when)
@@ -214,7 +206,11 @@ _IN_EVERY_PHASE = (
     Rule(deaths.decide, when=lambda job: job.deaths),
     Rule(prologue.raise_startup_timeout, when=prologue.is_longer_than_allowed),
     Rule(file_systems.review, when=lambda job: job.file_systems.needs_review),
-    Rule(stalled_nodes.exclude_if_not_restarted, when=lambda job: _STALLED_NODE in job.timers, on_timer=_STALLED_NODE),
+    Rule(
+        stalled_nodes.exclude_if_not_restarted,
+        when=lambda job: Timer.STALLED_NODE in job.timers,
+        on_timer=Timer.STALLED_NODE,
+    ),
     Rule(risk.log_held_line, when=lambda job: job.risk.held, on_timer=Timer.RISK),
     Rule(unkillable.give_up, when=lambda job: job.roster.ending and job.phase not in ENDING),
     Rule(node_health.empty_defective_slots, when=lambda job: job.roster.defective),
@@ -223,12 +219,12 @@ _IN_EVERY_PHASE = (
     Rule(debuggers.follow_prompts, when=lambda job: job.debuggers.prompting),
     Rule(standing.review, when=lambda job: job.nodes or job.retries.exclusions or job.nodes.announced),
     # 2. Checkpoints that can no longer complete, so that no later rule waits for them.
-    Rule(missed_saves.expire, when=lambda job: job.round.checkpoints.awaited or _SAVES in job.timers),
+    Rule(missed_saves.expire, when=lambda job: job.round.checkpoints.awaited or Timer.SAVES in job.timers),
     Rule(write_policy.review_carried_writes, when=lambda job: job.saves.carried),
     # 3. The ends of waits for joining nodes, and for evidence about an unmodified script, a resume or a device.
-    Rule(growing.decide, when=lambda job: _GROW in job.timers),
-    Rule(stalls.conclude, when=lambda job: _STALL in job.timers),
-    Rule(overwrite_guard.decide, when=lambda job: _OVERWRITE in job.timers),
+    Rule(growing.decide, when=lambda job: Timer.GROW in job.timers),
+    Rule(stalls.conclude, when=lambda job: Timer.STALL in job.timers),
+    Rule(overwrite_guard.decide, when=lambda job: Timer.OVERWRITE in job.timers),
     Rule(resume_checks.decide, when=lambda job: job.round.resume.is_open),
     Rule(resume_checks.resume_retention, when=lambda job: job.round.resume.has_held_retention),
     Rule(unreliable_devices.decide, when=lambda job: job.diagnoses.counts.uncounted),

@@ -52,9 +52,6 @@ RULES = digest_of_rules(Path(__file__).parents[2])
 
 class _StatePickler(pickle.Pickler):
     def reducer_override(self, obj: object, /) -> Any:
-        if isinstance(obj, enum.Enum):
-            # Some versions of Python, such as 3.11.2, pickle a member as a call of `getattr`, which the loader refuses.
-            return type(obj), (obj.value,)
         if type(obj) is types.GenericAlias:
             # `OrderedDict[K, V]()` keeps its annotation in an attribute, which is not state.
             return tuple, ()

@@ -70,12 +70,6 @@ def ignore_signals(numbers: Iterable[int]) -> None:
         signal.signal(number, signal.SIG_IGN)
 
 
-def release_gil_during_starts() -> None:
-    """Let this process's other threads run while `Popen` waits for a child that is blocked before its exec."""
-    if sys.version_info < (3, 11, 5):  # these versions hold the GIL during a vfork
-        subprocess._USE_VFORK = False  # pyright: ignore  # noqa: PGH003  # the documented switch
-
-
 def shared_stdin() -> int:
     """Return the `stdin` with which a child shares this process's, or reads /dev/null if this process has none."""
     return subprocess.DEVNULL if sys.__stdin__ is None else 0

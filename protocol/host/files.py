@@ -188,10 +188,10 @@ def delete_tree(path: Path) -> list[str]:
             return []
         except OSError as error:
             return [f"{path} cannot be deleted: {error}"]
-    errors: list[tuple[object, BaseException | None]] = []
+    errors: list[tuple[object, BaseException]] = []
     try:
         if stat.S_ISDIR(os.lstat(trash).st_mode):
-            shutil.rmtree(trash, onerror=lambda _, failed, exc_info: errors.append((failed, exc_info[1])))
+            shutil.rmtree(trash, onexc=lambda _, failed, error: errors.append((failed, error)))
         else:
             os.unlink(trash)
     except OSError as error:

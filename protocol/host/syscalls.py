@@ -1,6 +1,6 @@
 """The pidfd and memfd system calls and their constants, on every build of Python.
 
-A Python that was built against an old glibc, such as conda-forge's 3.11, lacks these names although the kernel has the
+A Python that was built against an old glibc, such as conda-forge's, lacks these names although the kernel has the
 calls. Each function uses Python's own version if it exists, and otherwise makes the system call through ctypes. Only
 then is ctypes imported, because small helper processes import this module too.
 

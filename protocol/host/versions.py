@@ -5,7 +5,7 @@ from functools import cache
 
 TESTED_TORCH = ((2, 13), (2, 14), (2, 15), (2, 16))
 """Other versions run, but log a warning and have their checkpoint format checked at the first save."""
-TESTED_PYTHON = ((3, 11), (3, 12), (3, 13), (3, 14), (3, 15))
+TESTED_PYTHON = ((3, 12), (3, 13), (3, 14), (3, 15))
 
 
 @cache

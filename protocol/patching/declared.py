@@ -129,16 +129,16 @@ _CACHES = Internals(
         f"{_DTENSOR}._collective_utils": ("MeshTopoInfo.build_from_mesh.cache_clear",),
         f"{_DTENSOR}._random": ("_rng_tracker",),
         f"{_DTENSOR}._redistribute": ("_gen_transform_infos.cache_clear",),
-        f"{_DTENSOR}._sharding_prop": (
-            "ShardingPropagator._propagate_tensor_meta_cached|ShardingPropagator._propagate_tensor_meta.cache_clear",
-        ),
+        f"{_DTENSOR}._sharding_prop": ("ShardingPropagator._propagate_tensor_meta_cached",),
         f"{_DCP}._async_process_executor": ("_CHECKPOINT_PROCESS", "_AsyncCheckpointProcess._save_process"),
         f"{_DCP}.planner": members(
             "SavePlanner",
             "_cached_all_plans _cached_final_save_plan _cached_global_plan _cached_metadata _cached_save_plan",
         ),
+        "torch": ("_C._clear_DTensor_sharding_propagator_cache",),
         "torch._dynamo.convert_frame": ("FRAME_COMPILE_COUNTER",),
         "torch._dynamo.distributed": ("_COMPILE_PG", "_GUARD_PG"),
+        "torch._inductor.distributed_autotune": ("_AUTOTUNE_PG",),
         "torch.distributed._shard.api": ("_CURRENT_PROCESS_GROUP",),
         "torch.distributed._symmetric_memory": ("_group_name_to_store", "_group_name_to_workspace_tensor"),
         "torch.distributed.device_mesh": ("_mesh_resources", "DeviceMesh._thread_id"),
@@ -173,8 +173,6 @@ WATCHED = (
         "Process groups or data loaders cannot be cleaned up; set restart_mode=process",
     ),
     _CACHES,
-    _CACHES._replace(names={"torch": ("_C._clear_DTensor_sharding_propagator_cache",)}, since=(2, 10)),
-    _CACHES._replace(names={"torch._inductor.distributed_autotune": ("_AUTOTUNE_PG",)}, since=(2, 11)),
     _CACHES._replace(names={f"{_DTENSOR}._redistribute": ("clear_redistribute_planner_cache",)}, since=(2, 13)),
     _CACHES._replace(names={"torch._dynamo.distributed": ("_COMPILE_SYNC_PG",)}, since=(2, 15)),
     _CACHES._replace(
@@ -252,7 +250,7 @@ OPTIONAL_INTERNALS = (
     *("_allgather_base", "_reduce_scatter_base", "_dump_fr_trace_json", "_dump_nccl_trace_json", "_functorch"),
     *("_get_allowed_globals", "_is_current_rank_part_of_mesh", "_pg_registry", "_sym_get_coordinate"),
     *("_release_process_group_references", "_set_default_timeout", "_unregister_all_process_groups"),
-    *("_MOE_LAYER_WISE_LOGGING_TRACKER", "_results_queue", "_fsdp_flattened", "_is_in_bad_fork"),
+    *("_results_queue", "_fsdp_flattened", "_is_in_bad_fork"),
     "_cuda_getAllocatorBackend",
     # Without it, the checkpoints of `torch.save` in a restarted unmodified script are not guarded.
     "_open_zipfile_writer",

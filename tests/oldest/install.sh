@@ -4,15 +4,15 @@
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/../.."
 
-torch=2.8
+torch=2.11
 prefix=$PWD/build/oldest
 pins=tests/slurm/image/pins.txt
 
 want="$prefix $(cat tests/oldest/install.sh $pins pyproject.toml constraints.txt | sha256sum)"
 [ "$(cat "$prefix/perdure.stamp" 2>/dev/null)" != "$want" ] || exit 0
 rm -rf "$prefix"
-micromamba create -q -y -p "$prefix" -c conda-forge python=3.11 "pytorch-cpu=$torch" numpy pip >/dev/null
+micromamba create -q -y -p "$prefix" -c conda-forge python=3.12 pip >/dev/null
 # The first version of each package counts.
-cat $pins constraints.txt | grep -vE '^(#|torch==|numpy==)' | awk -F== '!seen[$1]++' >"$prefix/constraints.txt"
-"$prefix/bin/pip" install -qq --constraint "$prefix/constraints.txt" --editable . "torch==$torch.*"
+cat $pins constraints.txt | grep -vE '^(#|torch==)' | awk -F== '!seen[$1]++' >"$prefix/constraints.txt"
+"$prefix/bin/pip" install -qq --no-compile --constraint "$prefix/constraints.txt" --editable . "torch==$torch.*"
 echo "$want" >"$prefix/perdure.stamp"

@@ -31,7 +31,6 @@ from ...protocol.checkpoints import SaveReport, SaveReports
 from ...protocol.control.signal_task import receive_signals
 from ...protocol.exit_codes import ExitCode
 from ...protocol.frameworks import framework_of
-from ...protocol.host.children import release_gil_during_starts
 from ...protocol.host.interfaces import interface_addresses, interface_problem
 from ...protocol.host.process_id import this_process
 from ...protocol.host.signals import WARNINGS, ending_signals
@@ -103,7 +102,6 @@ def run_agent(options: AgentOptions) -> int:
     If a controller without the journal has started a new attempt, nothing of the agent's state applies any more. The
     agent then ends all its processes, and a new one joins that attempt.
     """
-    release_gil_during_starts()
     while True:
         agent = Agent(options)
         code = trio.run(agent.run)

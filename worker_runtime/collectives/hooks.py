@@ -40,7 +40,7 @@ from .devices import devices_with_context
 from .gloo import GlooConnections
 from .method_hooks import after_method
 from .nccl_watchdog import NcclWatchdog
-from .store import await_ranks, store_of, waits_before_subgroup
+from .store import await_ranks, waits_before_subgroup
 from .teardown import note_group
 
 PIPELINE = re.compile(r"pipeline|(^|_)pp($|_)", re.IGNORECASE)
@@ -222,7 +222,7 @@ class TorchHooks:
         not members.
         """
         if self.connections is not None and self._guards_splits and parent.bound_device_id is not None:
-            await_ranks(store_of(parent), parent.size())
+            await_ranks(parent.get_group_store(), parent.size())
 
     def _around_register(self, original: Callable[..., Any]) -> Callable[..., Any]:
         @functools.wraps(original)

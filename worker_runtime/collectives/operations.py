@@ -4,10 +4,9 @@ torch's Flight Recorder records every collective anyway (`TORCH_FR_BUFFER_SIZE`,
 to training. gloo and NCCL have separate recorders, and separate sequence numbers even within one group.
 `ProcessGroupNCCL2` has no recorder of its own, so its entries come from `recorder.py`.
 
-The Flight Recorder omits gloo's `send` and `recv`, and it may be disabled, as it is by default in torch 2.8. Then the
-main thread's stack shows the current function of torch.distributed, and the group's sequence number shows the number of
-calls. A host that waits for its GPU is in no such function, so it is assumed to be in the last collective of each NCCL
-group.
+The Flight Recorder omits gloo's `send` and `recv`, and it may be disabled. Then the main thread's stack shows the
+current function of torch.distributed, and the group's sequence number shows the number of calls. A host that waits for
+its GPU is in no such function, so it is assumed to be in the last collective of each NCCL group.
 
 Ranks also wait for each other while they create a process group, which only the stack shows. All ranks create groups in
 the same order, so creations are reported as the operations of an extra group with an empty name.

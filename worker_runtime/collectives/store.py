@@ -91,13 +91,6 @@ def _listening_fd(port: Port | None, address: str, number: int) -> int | None:
     return None
 
 
-def store_of(group: Any) -> Any:
-    """Return the store of a process group. torch 2.8 has only a private function for that."""
-    if hasattr(group, "get_group_store"):
-        return group.get_group_store()
-    return sys.modules["torch.distributed"].distributed_c10d._get_process_group_store(group)
-
-
 def await_ranks(store: Any, world_size: int) -> None:
     """Wait until all ranks have reached this point, for at most ARRIVAL_LIMIT_S. An abort ends the wait.
 

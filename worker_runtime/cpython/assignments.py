@@ -16,7 +16,6 @@ from typing import Any
 
 _NAME_LOADS = ("LOAD_GLOBAL", "LOAD_DEREF")
 _NAME_STORES = ("STORE_GLOBAL", "STORE_DEREF")
-_ATTRIBUTE_LOADS = ("LOAD_ATTR", "LOAD_METHOD")
 _CONSTANTS = ("LOAD_CONST", "LOAD_COMMON_CONSTANT", "LOAD_SMALL_INT")
 _STEP_LENGTH = 6
 """How many instructions before its store the literal of `a.b = a.b + 1` can be."""
@@ -62,7 +61,7 @@ class UserCode:
         """Return whether a global is read only to step it, and to test it or compare it with literals."""
         for _, instructions in self._mentioning(name):
             for index, instruction in enumerate(instructions):
-                is_load = instruction.opname in (*_NAME_LOADS, *_ATTRIBUTE_LOADS) and instruction.argval == name
+                is_load = instruction.opname in (*_NAME_LOADS, "LOAD_ATTR") and instruction.argval == name
                 if is_load and not _tests_or_steps(instructions[index + 1 : index + 4], name):
                     return False
         return True
@@ -118,10 +117,10 @@ class _Flow:
     def _reads(self, index: int) -> bool:
         instruction = self._instructions[index]
         if not self._names_variable(instruction):
-            return instruction.opname in (*_NAME_LOADS, *_ATTRIBUTE_LOADS) and instruction.argval in self._readers
+            return instruction.opname in (*_NAME_LOADS, "LOAD_ATTR") and instruction.argval in self._readers
         if self._is_global:
             return instruction.opname in _NAME_LOADS
-        if instruction.opname in _ATTRIBUTE_LOADS:
+        if instruction.opname == "LOAD_ATTR":
             receiver = self._instructions[index - 1]
             return receiver.opname == "COPY" or _operands(receiver)[-1] in self.receivers
         return instruction.opname in _CONSTANTS and self._instructions[index + 1].opname != "STORE_SUBSCR"
@@ -167,7 +166,7 @@ def _loads(instructions: list[dis.Instruction], key: Any, *, is_global: bool) ->
     """Whether a function reads a global, or else an attribute of `self`."""
     if is_global:
         return any(item.opname in _NAME_LOADS and item.argval == key for item in instructions)
-    owners = (owner for owner, item in pairwise(instructions) if item.opname in _ATTRIBUTE_LOADS and item.argval == key)
+    owners = (owner for owner, item in pairwise(instructions) if item.opname == "LOAD_ATTR" and item.argval == key)
     return any(_operands(owner)[-1] == "self" for owner in owners)
 
 

@@ -8,9 +8,7 @@ from types import CodeType, FrameType
 from .bytecode import flow_of, instruction_start
 from .frames import locals_of
 
-_CALLS = ("PRECALL", "CALL")
 _VARIABLES = ("LOAD_GLOBAL", "LOAD_NAME", "LOAD_FAST", "LOAD_DEREF")
-_ATTRIBUTES = ("LOAD_ATTR", "LOAD_METHOD")
 
 
 def callee_of(frame: FrameType) -> object:
@@ -30,7 +28,7 @@ def _called_names(code: CodeType, offset: int) -> tuple[str, ...]:
     offset = instruction_start(code, max(offset, 0))
     *earlier, call = (node.instruction for start, node in flow_of(code).items() if start <= offset)
     place = call.positions
-    if not call.opname.startswith(_CALLS) or place is None or place.col_offset is None:
+    if not call.opname.startswith("CALL") or place is None or place.col_offset is None:
         return ()
     attributes: list[str] = []
     for instruction in reversed(earlier):
@@ -38,7 +36,7 @@ def _called_names(code: CodeType, offset: int) -> tuple[str, ...]:
         own = instruction.positions
         if own is None or (own.lineno, own.col_offset) != (place.lineno, place.col_offset):
             continue
-        if instruction.opname in _ATTRIBUTES:
+        if instruction.opname == "LOAD_ATTR":
             attributes.insert(0, instruction.argval)
         elif instruction.opname.startswith(_VARIABLES):
             return (instruction.argval, *attributes)

@@ -37,7 +37,7 @@ _POPS = frozenset({"POP_TOP", "POP_ITER"})
 _SLOTS_ABOVE_ITERATOR = 1 if sys.version_info >= (3, 15) else 0
 """From Python 3.15 on, a `for` statement also keeps an index on the stack."""
 _WITHOUT_EFFECT = (
-    *("JUMP", "POP_", "NOP", "NOT_TAKEN", "EXTENDED_ARG", "PRECALL"),
+    *("JUMP", "POP_", "NOP", "NOT_TAKEN", "EXTENDED_ARG"),
     *("LOAD_", "COMPARE_OP", "IS_OP", "CONTAINS_OP", "TO_BOOL"),
 )
 
@@ -93,17 +93,7 @@ def running_statements(frame: FrameType | None) -> list[ForStatement]:
 
 def statement_of(frame: FrameType) -> ForStatement:
     """Return the frame's running instruction, which may also be a call."""
-    return ForStatement(id(frame), frame.f_code, _stable_offset(frame))
-
-
-def _stable_offset(frame: FrameType) -> int:
-    """Python 3.11 calls `next` from `CALL` at first, and from the preceding `PRECALL` once the code is warm."""
-    code = frame.f_code
-    offset = instruction_start(code, frame.f_lasti)
-    previous = instruction_start(code, max(offset - 2, 0))
-    if opname_at(code, previous) == "PRECALL":
-        return previous
-    return offset
+    return ForStatement(id(frame), frame.f_code, instruction_start(frame.f_code, frame.f_lasti))
 
 
 def is_breaking(frame: FrameType | None, statements: list[ForStatement]) -> bool:
@@ -148,7 +138,7 @@ def _has_no_effect(flow: dict[int, Node], offset: int) -> bool:
     operation = flow[offset].instruction.opname
     if operation != "CALL":
         return operation.startswith(_WITHOUT_EFFECT)
-    before = [node.instruction for at, node in flow.items() if at < offset and node.instruction.opname != "PRECALL"]
+    before = [node.instruction for at, node in flow.items() if at < offset]
     return [instruction.argrepr for instruction in before[-3:]] == ["None"] * 3  # the arguments of `__exit__`
 
 
@@ -162,7 +152,7 @@ def uses_length(statements: list[ForStatement]) -> bool:
         return False
     flow = flow_of(code)
     inside = (each for each, _ in flow.values() if start < each.offset < flow[start].instruction.argval)
-    body = [each for each in inside if each.opname not in ("PRECALL", "PUSH_NULL", "EXTENDED_ARG")]
+    body = [each for each in inside if each.opname not in ("PUSH_NULL", "EXTENDED_ARG")]
     stores = takewhile(lambda each: each.opname.startswith(("UNPACK", "STORE")), body)
     targets = {name for each in stores for name in each.argrepr.split(", ")}
     uses = [

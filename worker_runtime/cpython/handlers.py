@@ -1,6 +1,6 @@
 """Reads from the bytecode how a frame relates to its `try`, `with` and `finally` blocks, for interrupts.
 
-This relies on three properties of CPython 3.11 and later:
+This relies on three properties of CPython:
 
 1. The interpreter checks for signals only after a call, at the start of a function and at a backward jump. A signal
    handler therefore runs only there, or inside a blocking call that the signal has woken.
@@ -97,8 +97,6 @@ def _next_of(code: CodeType, at: int) -> _Next:
         return _Next.OTHER
     names = {offset: node.instruction.opname for offset, node in flow_of(code).items()}
     edges = edges_of(code)
-    if names[at] == "PRECALL":  # in Python 3.11, it forms one call with the next instruction
-        (at,) = edges[at]
     # Follow both sides of every branch after the call, as in `if lock.acquire(timeout=1): try: ...`. Each path ends at
     # its first signal check or return.
     unchecked = reached(edges[at], edges, {offset for offset in names if not _looks_for_signals(names[offset])})
@@ -114,7 +112,7 @@ def _next_of(code: CodeType, at: int) -> _Next:
 
 def _is_call(name: str) -> bool:
     # BEFORE_WITH is not included. No signal check follows it, so a handler that runs there precedes the acquisition.
-    return name.startswith(("CALL", "PRECALL")) and not name.startswith("CALL_INTRINSIC")
+    return name.startswith("CALL") and not name.startswith("CALL_INTRINSIC")
 
 
 def _looks_for_signals(name: str) -> bool:

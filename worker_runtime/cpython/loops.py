@@ -1,8 +1,8 @@
 """Finds the loops around an instruction, from the bytecode, because the source may be missing or edited by now.
 
-A backward jump does not identify a loop: from Python 3.12 on, exception handlers are at the end of the code and jump
-back too. So a loop is found as the instructions that lie on a cycle through the given one. Without the jumps to its
-first instruction, the cycles that remain form the next inner loop.
+A backward jump does not identify a loop, because exception handlers are at the end of the code and jump back too. So a
+loop is found as the instructions that lie on a cycle through the given one. Without the jumps to its first
+instruction, the cycles that remain form the next inner loop.
 """
 
 import dis
@@ -70,7 +70,7 @@ def has_code_after(frame: FrameType | None, loops: Sequence[tuple[FrameType, Loo
 def _may_act(code: CodeType, offsets: frozenset[int]) -> bool:
     follows_none = False
     for each in dis.get_instructions(code):
-        if each.offset not in offsets or each.opname == "PRECALL":
+        if each.offset not in offsets:
             continue
         is_call = each.opname in _CALLS and not follows_none  # the end of a `with` block calls `__exit__` with None
         if is_call or _MAY_ACT.search(each.opname):

@@ -17,8 +17,7 @@ from .control_flow import Assignments, ForStatement, first_accesses, split_assig
 from .frames import callers, locals_of
 from .loops import Loop, loops_around
 
-_CALLS = ("PRECALL", "CALL")
-_CONSTANT = ("LOAD_CONST", "LOAD_COMMON_CONSTANT", "LOAD_SMALL_INT", "LOAD_METHOD", "PUSH_NULL", "EXTENDED_ARG", "NOP")
+_CONSTANT = ("LOAD_CONST", "LOAD_COMMON_CONSTANT", "LOAD_SMALL_INT", "PUSH_NULL", "EXTENDED_ARG", "NOP")
 
 
 class NextCall:
@@ -66,7 +65,7 @@ class NextCall:
         """Return the `while` statement around the call, if no other loop lies between the call and the epoch loop."""
         flow = flow_of(self._code)
         own, *outer = map(self._loops_within_epoch, self._path)
-        if len(own) != 1 or any(outer) or flow[self._offset].instruction.opname not in _CALLS:
+        if len(own) != 1 or any(outer) or flow[self._offset].instruction.opname != "CALL":
             return None
         for offset in own[0].members:
             instruction = flow[offset].instruction
@@ -116,7 +115,7 @@ class NextCall:
 
     def _is_constant(self, instruction: dis.Instruction, variables: dict[str, object]) -> bool:
         if instruction.opname == "LOAD_ATTR":
-            return "NULL|self" in instruction.argrepr  # a method, from Python 3.12 on
+            return "NULL|self" in instruction.argrepr  # a method
         names = first_accesses(instruction).keys()
         if not names:
             return instruction.opname in _CONSTANT

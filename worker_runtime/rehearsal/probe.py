@@ -153,8 +153,7 @@ class RankProbe:
         began = time.monotonic()
         tracer = sys.gettrace()
         now.is_saving = True
-        if tracer is not None:
-            sys.settrace(_trace_nothing)  # on Python 3.11, a deferred save needs a trace function
+        sys.settrace(None)
         try:
             result = save()
         finally:
@@ -319,10 +318,6 @@ class RankProbe:
         round = self._now.round
         for name, copies in self._leaks.find(round.index).items():
             append_record(self._plan, LeakRecord(time.monotonic(), round.rank, name, copies))
-
-
-def _trace_nothing(frame: FrameType, event: str, argument: object) -> None:
-    return None
 
 
 def _models_first(entry: tuple[str, object]) -> bool:

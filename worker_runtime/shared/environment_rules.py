@@ -19,7 +19,7 @@ from ...protocol.host.versions import numbers
 from ...protocol.log_events.job import EnvironmentEvent
 from ...protocol.settings import OFF, Settings
 
-MIN_TORCH = (2, 8)
+MIN_TORCH = (2, 11)
 """The oldest torch that perdure runs with."""
 
 MIN_NCCL = (2, 26, 2)

@@ -31,12 +31,6 @@ from . import losses, results
 NEVER_BEGAN = frozenset({2, 126, 127})
 """The exit codes of a script with bad arguments and of a command that cannot be run."""
 
-# Aliases for code that runs per rank and round, because enum member lookup is slow in Python 3.11.
-_AT_BARRIER = SlotPhase.AT_BARRIER
-_RUNNING = SlotPhase.RUNNING
-_SPENT = Reuse.SPENT
-_READY = SlotStatus.READY
-_INSIDE = SlotStatus.INSIDE
 _RESTARTING = frozenset({JobPhase.ABORTING, JobPhase.RUNNING})
 
 
@@ -74,22 +68,25 @@ def _take_quickly(job: JobState, agent: AgentRecord, slots: Iterable[SlotState])
             # or it has other news.
             or state.step > budget.furthest_step
             or state.awaits_repeat >= 0
-            or state.reuse is _SPENT
+            or state.reuse is Reuse.SPENT
             or state.debugger is not record.state.debugger
             or (state.resume_check is not None and state.resume_check != record.state.resume_check)
             or not (state.fault is None and state.position is None and state.checked is None)
-            or (state.phase is _RUNNING and (state.passed is not None or state.can_rescue or state.rescue is not None))
+            or (
+                state.phase is SlotPhase.RUNNING
+                and (state.passed is not None or state.can_rescue or state.rescue is not None)
+            )
         ):
             _record_slot(job, agent, state)
-        elif state.phase is _AT_BARRIER and record.standing is _INSIDE:
+        elif state.phase is SlotPhase.AT_BARRIER and record.standing is SlotStatus.INSIDE:
             record.state = state
-            record.standing = _READY
+            record.standing = SlotStatus.READY
             record.left_round = state.round
             census.ready += 1
             round.to_settle.discard(record.rank)
-        elif state.phase is _RUNNING and record.standing is _READY:
+        elif state.phase is SlotPhase.RUNNING and record.standing is SlotStatus.READY:
             record.state = state
-            record.standing = _INSIDE
+            record.standing = SlotStatus.INSIDE
             record.left_round = NO_ROUND
             census.ready -= 1
             round.to_enter.discard(record.rank)
@@ -113,7 +110,7 @@ def _record_slot(job: JobState, agent: AgentRecord, state: SlotState) -> None:
     if state.step > budget.furthest_step and state.round >= budget.counts_from:
         budget.furthest_step = state.step
         budget.sound = True
-    if record.ready_since is None and state.phase is _AT_BARRIER:
+    if record.ready_since is None and state.phase is SlotPhase.AT_BARRIER:
         record.ready_since = job.now
     if state.has_own_group and not job.script.has_own_group:
         job.script.has_own_group = True
@@ -159,7 +156,7 @@ def _updated(job: JobState, agent: AgentRecord, state: SlotState) -> SlotRecord 
     # The rest concerns a process that was taken for an unmodified script, and has turned out not to be one.
     if not before.plain or state.plain or state.generation != before.generation:
         return record
-    if state.phase in (_AT_BARRIER, _RUNNING) and job.unmodified_script is not False:
+    if state.phase in (SlotPhase.AT_BARRIER, SlotPhase.RUNNING) and job.unmodified_script is not False:
         job.unmodified_script = False  # an agent that has only hot spares cannot see this by itself
         job.touch_all()
     if _ends_during_adoption(job, record):

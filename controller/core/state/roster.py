@@ -55,10 +55,6 @@ _STANDING = {
 
 _ENDS = frozenset({SlotPhase.DYING, SlotPhase.GONE})
 
-# Aliases for code that runs per rank and round, because enum member lookup is slow in Python 3.11.
-_AT_BARRIER = SlotPhase.AT_BARRIER
-_GONE = SlotPhase.GONE
-_READY = SlotStatus.READY
 
 EVERY_ROUND = sys.maxsize
 
@@ -107,7 +103,7 @@ class Census:
         return any(self.of[standing] for standing in standings)
 
     def move(self, record: "SlotRecord", was: SlotStatus, now: SlotStatus) -> None:
-        self.ready += (now is _READY) - (was is _READY)
+        self.ready += (now is SlotStatus.READY) - (was is SlotStatus.READY)
         if was in self.of:
             self.of[was].discard(record)
         if now in self.of:
@@ -229,7 +225,7 @@ class SlotRecord:
         """
         known = self.state
         if state.generation == known.generation:
-            if known.phase is _GONE or state.change < known.change:
+            if known.phase is SlotPhase.GONE or state.change < known.change:
                 return False
         elif state.generation < known.generation:
             return False
@@ -263,7 +259,7 @@ class SlotRecord:
         if self.outside or self.standing not in ALIVE:
             self.left_round = EVERY_ROUND
         else:
-            self.left_round = state.round if phase is _AT_BARRIER else NO_ROUND
+            self.left_round = state.round if phase is SlotPhase.AT_BARRIER else NO_ROUND
 
     @property
     def is_excluded(self) -> bool:
@@ -287,7 +283,7 @@ class SlotRecord:
     @property
     def is_spent(self) -> bool:
         """Whether the process waits at the restart barrier, but cannot run another round."""
-        return self.standing is _READY and self.state.reuse is Reuse.SPENT
+        return self.standing is SlotStatus.READY and self.state.reuse is Reuse.SPENT
 
     @property
     def has_failed_recovery(self) -> bool:
@@ -315,7 +311,7 @@ class SlotRecord:
 
     def waits_for(self, function: int) -> bool:
         """Whether the process waits at the restart barrier of resilient function number `function` or later."""
-        return self.standing is _READY and self.state.functions >= function
+        return self.standing is SlotStatus.READY and self.state.functions >= function
 
     def lags(self, function: int) -> bool:
         """Whether the process has yet to leave an earlier round or function to reach the barrier of `function`."""
@@ -335,7 +331,7 @@ def is_inside(record: SlotRecord) -> bool:
 
 def is_on_its_way(record: SlotRecord, function: int, respawn: bool) -> bool:
     """Whether a process is on its way to the restart barrier of `function`, or will be after a respawn."""
-    if record.standing is _READY:  # the common case
+    if record.standing is SlotStatus.READY:  # the common case
         return record.state.functions < function
     if record.defect is not None and record.standing not in ALIVE:
         return False  # the slot gets no further process
@@ -416,7 +412,7 @@ class Roster:
         fit = [
             record
             for record in self.slots()
-            if record.standing is _READY and record.state.functions >= function and record.exclusion is None
+            if record.standing is SlotStatus.READY and record.state.functions >= function and record.exclusion is None
         ]
         if granularity != "node" or len(fit) == self.size or self._only_whole_nodes_are_lost(len(fit)):
             return fit

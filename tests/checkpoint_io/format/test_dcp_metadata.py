@@ -116,8 +116,7 @@ def compare(ours: Any, theirs: Any) -> None:
             each.properties.strides = None
     assert ours.state_dict_metadata == theirs.state_dict_metadata
     assert ours.planner_data == theirs.planner_data
-    if hasattr(theirs, "version"):  # torch 2.8 has none
-        assert ours.version == theirs.version
+    assert ours.version == theirs.version
     assert set(ours.storage_data) == set(theirs.storage_data)
     hints = {index: index.index for index in theirs.storage_data}
     assert {index: index.index for index in ours.storage_data} == hints

@@ -7,13 +7,10 @@ from pathlib import Path
 
 import pytest
 
-from perdure.controller.core.state.phase import JobPhase
-from perdure.controller.core.state.roster import SlotStatus
 from perdure.controller.journal.snapshot import (
     SnapshotError,
     decode_state,
     digest_of_rules,
-    encode_state,
     take_snapshot,
 )
 
@@ -31,17 +28,6 @@ def test_a_snapshot_restores_the_state_and_leaves_no_copy_of_it() -> None:
     finally:
         gc.enable()
     assert_same_state(decode_state(snapshot), core.job)
-
-
-def test_enum_members_load_if_python_pickles_them_by_name(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Python 3.11.2 pickles a member as a call of `getattr`."""
-    core = CoreHarness((2, 2)).form()
-    for kind in (JobPhase, SlotStatus):
-        monkeypatch.setattr(kind, "__reduce_ex__", lambda member, _: (getattr, (type(member), member.name)))
-    assert b"getattr" in pickle.dumps(core.state.phase)
-    restored = decode_state(encode_state(core.job))
-    assert restored.state.phase is core.state.phase
-    assert_same_state(restored, decode_state(encode_state(restored)))
 
 
 @pytest.mark.parametrize(

@@ -192,8 +192,7 @@ def test_a_function_returns_whose_ddp_has_outlived_its_group(tmp_path: Path) -> 
     assert [rank.code for rank in ranks] == [0, 0], ranks
 
 
-def test_the_ranks_meet_before_a_split_without_the_method_that_torch_2_8_lacks(monkeypatch):
-    monkeypatch.delattr(torch.distributed.ProcessGroup, "get_group_store", raising=False)
+def test_the_ranks_meet_before_a_split():
     store = torch.distributed.HashStore()
     torch.distributed.init_process_group("gloo", store=store, rank=0, world_size=1)
     try:

@@ -5,7 +5,6 @@ trainer's code, of which `c` changes the state.
 """
 
 import inspect
-import os
 import sys
 from contextlib import ExitStack, contextmanager, nullcontext
 
@@ -202,16 +201,3 @@ def test_another_tracer_gets_the_same_events():
     alone.update = nullcontext
     assert events_with(watched) == events_with(alone) != []
     assert watched.text == flat.__doc__.replace(" ", "")
-
-
-@pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
-def test_a_child_that_is_forked_after_the_update_is_not_traced():
-    def trainer(t):
-        for _ in range(1):
-            t.step()
-            if not (child := os.fork()):
-                os._exit(sys.gettrace() is not tracer)
-            t(str(os.waitpid(child, 0)[1]))
-
-    tracer = sys.gettrace()
-    assert Trace().run(trainer) == "U0RF"

@@ -49,8 +49,6 @@ def save_to_open_file(state, path):
 @pytest.mark.parametrize("size", [1, 100_000])
 @pytest.mark.parametrize("name", ["full", "missing/best", "."])
 def test_a_failed_torch_save_is_a_failed_write(tmp_path, name, size):
-    if (name, size) == ("full", 1) and torch.__version__ < (2, 9):
-        pytest.skip("torch 2.8 raises no error if a small file cannot be written")
     (tmp_path / "full").symlink_to("/dev/full")
     state = {"weight": torch.ones(size)}
     assert fault_of(lambda: torch.save(state, tmp_path / name)).origin is ErrorOrigin.WRITE

@@ -86,7 +86,7 @@ def test_a_later_task_of_a_node_needs_the_gpus_of_the_earlier_ones() -> None:
 @pytest.mark.parametrize(
     ("environ", "stack", "rule"),
     [
-        ({}, Stack(cuda=True, torch="2.7.1", nccl="2.28.9"), "torch must be 2.8 or newer"),
+        ({}, Stack(cuda=True, torch="2.10.0", nccl="2.28.9"), "torch must be 2.11 or newer"),
         ({}, Stack(cuda=True, torch="2.13.0", nccl="2.26.1"), "NCCL must be 2.26.2 or newer"),
         ({"SLURM_STEP_ID": "0", "SLURM_KILL_BAD_EXIT": "1"}, Stack(), "srun must not kill the step when"),
         ({"SLURM_STEP_ID": "0", "TORCHX_MAX_RETRIES": "0"}, Stack(), "a NeMo-Run job needs perdure"),

@@ -637,6 +637,7 @@ def _report(error: BaseException) -> None:
     while trace is not None and trace.tb_frame.f_code.co_filename == __file__:
         trace = trace.tb_next
     error.__traceback__ = trace
+    sys.last_exc = error
     sys.last_type = type(error)
     sys.last_value = error
     sys.last_traceback = trace

@@ -113,7 +113,7 @@ class ExitWatch:
         beat = self._page.read()
         if beat.dying == beats.EXITING:
             return beat.code
-        error = getattr(sys, "last_exc", None) or getattr(sys, "last_value", None)
+        error = getattr(sys, "last_exc", None)
         if isinstance(error, KeyboardInterrupt):
             return exit_status(error)
         if error is not None:

@@ -173,7 +173,7 @@ class ScriptObserver:
         """Report which exception ends the script, or that none does, so that no logged traceback is taken for it."""
         if self._optimizers is not None:
             self._optimizers.flush()
-        uncaught = getattr(sys, "last_value", None)
+        uncaught = getattr(sys, "last_exc", None)
         if uncaught is not None:
             self._is_unwinding = False  # an exception that was reported earlier may have been handled
             self._report(uncaught)

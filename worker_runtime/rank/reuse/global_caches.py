@@ -68,8 +68,8 @@ class GlobalCache:
     """The module that holds the cache."""
     forget: Callable[[Any], object]
     """Resets the cache, given its module."""
-    since: tuple[int, int] = (2, 8)
-    """The first version of torch that has the cache."""
+    since: tuple[int, ...] = ()
+    """The first version of torch that has the cache, unless all supported versions have it."""
 
     def applies(self, torch: tuple[int, ...]) -> bool:
         return self.module.partition(".")[0] != "torch" or torch >= self.since
@@ -102,19 +102,17 @@ def _called(path: str, **keywords: object) -> Callable[[Any], None]:
 
 
 def _forget_output_specs(module: Any) -> None:
-    cache = module.DTensor._op_dispatcher.sharding_propagator.propagate_op_sharding
-    # The cache is thread-local, so this clears the main thread's. Up to torch 2.9 it wraps a functools cache.
-    (cache if hasattr(cache, "cache_clear") else cache.cache).cache_clear()
+    # The cache is thread-local, so this clears the main thread's.
+    module.DTensor._op_dispatcher.sharding_propagator.propagate_op_sharding.cache_clear()
 
 
 def _forget_tensor_meta(module: Any) -> None:
-    kind = module.ShardingPropagator
-    (getattr(kind, "_propagate_tensor_meta_cached", None) or kind._propagate_tensor_meta).cache_clear()
+    module.ShardingPropagator._propagate_tensor_meta_cached.cache_clear()
 
 
 def _forget_mesh_context(module: Any) -> None:
     context = module._mesh_resources
-    # Holds the main thread's stack of `with mesh:` and, up to torch 2.9, the table of submeshes.
+    # Holds the main thread's stack of `with mesh:`.
     context.__dict__.clear()
     context.__init__()
 
@@ -198,7 +196,6 @@ CACHES = (
         "output specs of DTensor operations, in C++",
         "torch._C",
         _called("_clear_DTensor_sharding_propagator_cache"),
-        since=(2, 10),
     ),
     GlobalCache("shapes of DTensor operations", "torch.distributed.tensor._sharding_prop", _forget_tensor_meta),
     GlobalCache(
@@ -239,9 +236,7 @@ CACHES = (
     GlobalCache("RPC's initialization counter", "torch.distributed.rpc", _set(0, "_init_counter")),
     GlobalCache("Dynamo's process groups", "torch._dynamo.distributed", _set(None, "_COMPILE_PG", "_GUARD_PG")),
     GlobalCache("Dynamo's sync group", "torch._dynamo.distributed", _set(None, "_COMPILE_SYNC_PG"), since=(2, 15)),
-    GlobalCache(
-        "Inductor's autotuning group", "torch._inductor.distributed_autotune", _set(None, "_AUTOTUNE_PG"), since=(2, 11)
-    ),
+    GlobalCache("Inductor's autotuning group", "torch._inductor.distributed_autotune", _set(None, "_AUTOTUNE_PG")),
     # ---- other packages ----
     GlobalCache("Megatron's state", "megatron.core", _reset_megatron),
     GlobalCache(

@@ -5,14 +5,12 @@ would not set the option again. An option that training has left alone stays as 
 """
 
 import sys
-import warnings
 from collections.abc import Callable, Iterator, Mapping
 from functools import cache, partial
 from operator import attrgetter
 from typing import Any, NamedTuple
 
 import torch
-from torch.backends import opt_einsum as opt_einsum  # torch 2.8 does not import this one itself
 
 from ....protocol.formats import require_format
 
@@ -55,7 +53,7 @@ _PRECISIONS = (
     ".mkldnn.conv",
     ".mkldnn.rnn",
 )
-"""The owners of `fp32_precision` from torch 2.9 on. Each refines earlier options, so this order matters."""
+"""The owners of `fp32_precision`. Each refines earlier options, so this order matters."""
 
 
 class _Option(NamedTuple):
@@ -67,8 +65,7 @@ class TorchOptions:
     """Follows the options from its creation. One that has changed once is saved from then on."""
 
     def __init__(self) -> None:
-        with warnings.catch_warnings(action="ignore"):  # torch 2.9 warns once of its older interface for TF32
-            self._first = dict(_read())
+        self._first = dict(_read())
         self._changed = set[str]()
 
     def changes(self) -> Options:
@@ -122,9 +119,7 @@ def _options() -> dict[str, _Option]:
     options["flush_denormal"] = _Option(_flushes_denormals, torch.set_flush_denormal)
     for getter, setter in _FUNCTIONS.items():
         options[getter] = _Option(attrgetter(getter)(torch), attrgetter(setter)(torch))
-    precisions: list[str] = []
-    if hasattr(torch.backends, "fp32_precision"):
-        precisions = [f"backends{owner}.fp32_precision" for owner in _PRECISIONS]
+    precisions = [f"backends{owner}.fp32_precision" for owner in _PRECISIONS]
     for path in (*_ATTRIBUTES, *precisions):
         owner_path, _, name = path.rpartition(".")
         owner = attrgetter(owner_path)(torch)

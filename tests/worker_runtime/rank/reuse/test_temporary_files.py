@@ -21,11 +21,10 @@ others = [
     TemporaryDirectory(dir=b"."),
     NamedTemporaryFile(dir=".", prefix="kept", delete=False),
     mkdtemp(dir=".", prefix="kept"),
+    TemporaryDirectory(dir=".", prefix="kept", delete=False),
+    NamedTemporaryFile(dir=".", delete_on_close=False),
 ]
-if sys.version_info >= (3, 12):
-    others.append(TemporaryDirectory(dir=".", prefix="kept", delete=False))
-    others.append(NamedTemporaryFile(dir=".", delete_on_close=False))
-    others[-1].close()
+others[-1].close()
 atexit.register(os.mkdir, "handler")
 weakref.finalize(data, os.mkdir, "finalizer")
 

@@ -96,7 +96,6 @@ def test_a_fault_undoes_the_options_for_the_next_round_of_the_process(options):
     assert present() == built
 
 
-@pytest.mark.skipif(not hasattr(torch.backends, "fp32_precision"), reason="needs torch 2.9")
 def test_the_newer_interface_for_tf32_is_restored_too(options):
     torch.backends.cuda.matmul.fp32_precision = "tf32"
     torch.backends.cudnn.conv.fp32_precision = "ieee"
