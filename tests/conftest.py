@@ -60,6 +60,8 @@ def pytest_configure(config: pytest.Config) -> None:
     if config.getoption("--parts") and config.getoption("file_or_dir"):
         raise pytest.UsageError("--parts divides the whole suite, so it takes no paths. To run fewer tests, use -k")
     config.addinivalue_line("markers", "newest: on the stub drivers, its jobs use the newest release of torch")
+    config.addinivalue_line("markers", "distinct_gpus: its processes cannot share one GPU")
+    config.addinivalue_line("markers", "whole_gpu: measures or fills a GPU's memory, so it runs alone on real GPUs")
     config.addinivalue_line("markers", "loses_work(*reasons): expects a job to lose more than its stated risk")
     config.addinivalue_line("markers", "switches_off: expects an optional part to fail, which fails any other test")
     config.option.loadscopereorder = False  # xdist keeps the order of `order_for_workers`
@@ -73,8 +75,8 @@ def pytest_configure(config: pytest.Config) -> None:
             config.pluginmanager.register(LineRecorder(Path(lines).resolve()))
         else:
             start_recording(config, Path(lines).resolve())
-    if config.getoption("--real-gpus"):
-        config.pluginmanager.register(GpuReport())
+    if config.getoption("--real-gpus") and not hasattr(config, "workerinput"):
+        config.pluginmanager.register(GpuReport(config.getoption("--gpu-results")))
     if slurm_conf := os.environ.get("SLURM_CONF"):
         config.pluginmanager.register(ClusterCrashes(Path(slurm_conf)))
     if config.getoption("--cold"):
@@ -105,6 +107,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--write-plan", metavar="FILE", help="write the estimated times of --parts to this file")
     parser.addoption("--strict-skips", action="store_true", help="fail a test that is skipped unexpectedly")
     parser.addoption("--real-gpus", action="store_true", help="run the GPU tests without the stub drivers")
+    parser.addoption("--gpu-results", metavar="FILE", type=Path, help="append each outcome of --real-gpus to this file")
     parser.addoption("--newest-torch", action="store_true", help="run all GPU tests as if they were marked newest")
     parser.addoption("--costs", metavar="FILE", help="write each test's CPU and wall time to this file")
     parser.addoption("--lines", metavar="DIRECTORY", help="record the lines that each test reaches: see tests/lines")
@@ -172,6 +175,8 @@ def add_implied_markers(item: pytest.Item) -> None:
     for fixture in set(item.fixturenames) - set(parameters):
         for marker in OF_FIXTURE.get(fixture, ()):
             item.add_marker(marker)
+    if item.get_closest_marker("whole_gpu") and item.config.getoption("--real-gpus"):
+        item.add_marker(ALONE)
 
 
 def assign_worker_group(item: pytest.Item) -> None:
@@ -181,7 +186,7 @@ def assign_worker_group(item: pytest.Item) -> None:
     for marker in ONE_AT_A_TIME:
         if item.get_closest_marker(marker):
             item.add_marker(pytest.mark.xdist_group(marker))
-    if item.get_closest_marker("xdist_group"):
+    if item.get_closest_marker("xdist_group") or item.config.getoption("--real-gpus"):
         return
     if item.get_closest_marker("cuda"):
         # Each worker builds its own templates, and those of the CUDA build are the most expensive.

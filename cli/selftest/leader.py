@@ -51,6 +51,10 @@ class Leader:
     def world_size(self) -> int:
         return sum(node.nproc for node in self.nodes)
 
+    @property
+    def shares_gpu(self) -> bool:
+        return self._place.shares_gpu
+
     def gather(self) -> None:
         """Wait for all nodes to join the self-test. Raises SelftestAborted on a timeout or if backends differ."""
 
@@ -76,7 +80,8 @@ class Leader:
             chosen = next_job(pending)
             run_dir = self._directory.path / f"job-{number}"
             names = tuple(each.name for each in chosen)
-            job = SelftestJob(str(run_dir), self.nodes[0].backend, names, self._timeout_s, self._state_bytes)
+            backend = self.nodes[0].backend
+            job = SelftestJob(str(run_dir), backend, names, self._timeout_s, self._state_bytes, self.shares_gpu)
             show(f"starting job {number}")
             self._directory.publish(LeaderOrder(job, self.world_size))
             results: list[CaseResult] = []

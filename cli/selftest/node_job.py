@@ -40,6 +40,8 @@ class NodePlace:
     index: int
     nodes: int
     nproc: int
+    shares_gpu: bool = False
+    """Whether this node is the only one, and all its ranks use its only GPU."""
 
 
 class NodeJob(TrialJob):

@@ -18,6 +18,10 @@ FORMAT_VERSION = 1
 _NAME_WIDTH = max(map(len, BY_NAME))
 
 HEADER = f"{'case':<{_NAME_WIDTH}}  result  {'recovery':>9}  survivors"
+SHARED_GPU_NOTE = (
+    "The ranks shared this machine's only GPU, and connected through sockets. They took turns, so the times are "
+    "longer than with a GPU for each rank. NVLink and InfiniBand were not tested."
+)
 
 
 class SelftestReport(msgspec.Struct, frozen=True):
@@ -29,6 +33,7 @@ class SelftestReport(msgspec.Struct, frozen=True):
         versions: The software versions on the first node.
         ranks: Each rank's node, device, and effective NCCL and gloo variables.
         state_bytes: The size of each rank's state, from which `timeouts` is derived.
+        shares_gpu: Whether all ranks used the same GPU.
     """
 
     format_version: int
@@ -43,6 +48,7 @@ class SelftestReport(msgspec.Struct, frozen=True):
     cases: list[CaseResult]
     state_bytes: int = DEFAULT_STATE_BYTES
     timeouts: list[TimeoutAdvice] = []
+    shares_gpu: bool = False
 
 
 def row(result: CaseResult) -> str:

@@ -25,7 +25,7 @@ from .advice import advise
 from .judging import CaseResult
 from .leader import Leader
 from .node_job import START_S, NodeJob, NodePlace
-from .report import FORMAT_VERSION, HEADER, SelftestReport, figures, row, summary
+from .report import FORMAT_VERSION, HEADER, SHARED_GPU_NOTE, SelftestReport, figures, row, summary
 from .selection import select, skip_reason
 from .shared_directory import DEFAULT_PARENT, LeaderOrder, SelftestNode, SharedDirectory
 from .waiting import SelftestAborted, SelftestInterrupted, Waiter
@@ -34,6 +34,8 @@ MIN_TIMEOUT_S, MAX_TIMEOUT_S = 10.0, 1200.0
 """The job's own timeouts are fractions of `--timeout`. They must stay above a heartbeat and below NCCL's timeouts."""
 STORED_CHECKPOINTS = 3
 """The job keeps two checkpoints while it writes the third."""
+SHARING_RANKS = 2
+"""The ranks on a machine with one GPU. Most cases need a rank that survives the fault of another."""
 
 
 def state_size(text: str) -> int:
@@ -49,7 +51,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         "--nproc",
         type=ranks,
         metavar="N",
-        help="Start N ranks per node. (default: one per GPU; with gloo 3, or 2 per node)",
+        help="Start N ranks per node. (default: one per GPU, or 2 that share a single GPU; with gloo 3, or 2 per node)",
     )
     add(
         "--backend",
@@ -120,6 +122,8 @@ def _place_and_backend(args: argparse.Namespace) -> tuple[NodePlace, str]:
     index = index if args.node_rank is None else args.node_rank
     backend = args.backend or ("nccl" if gpus else "gloo")
     nproc = args.nproc
+    if nproc is None and backend == "nccl" and nodes == 1 and gpus == 1:
+        return NodePlace(found.agent, index, nodes, SHARING_RANKS, shares_gpu=True), backend
     if nproc is None:
         nproc = max(gpus // found.tasks_on_node, 1) if backend == "nccl" else 3 if nodes == 1 else 2
     # Under WSL there are GPUs that cannot be counted from here.
@@ -195,6 +199,8 @@ def _lead(
         keep_logs = not report.passed
         print("", HEADER, *map(row, report.cases), *figures(report.cases), sep="\n")
         print("", summary(report.cases, report.duration_s), sep="\n")
+        if report.shares_gpu:
+            print(SHARED_GPU_NOTE)
         if report.timeouts:
             hint = "" if args.state_size else " (pass --state-size for those of checkpoints)"
             print(f"timeouts that follow from these measurements{hint}:", *report.timeouts, sep="\n  ")
@@ -228,6 +234,8 @@ def _run_cases(args: argparse.Namespace, cases: Sequence[SelftestCase], leader: 
                 results[case.name] = CaseResult(case.name, "skip", reason)
         pending = [case for case in cases if case.name not in results]
         size = f"{counted(leader.world_size, 'rank')} on {counted(len(leader.nodes), 'node')}"
+        if leader.shares_gpu:
+            size += ", sharing its only GPU (--nproc 1 starts one rank)"
         show(f"{counted(len(pending), 'case')} with {backend}, {size}")
         for number, result in enumerate(leader.run(pending, show), 1):
             results[result.name] = result
@@ -249,6 +257,7 @@ def _run_cases(args: argparse.Namespace, cases: Sequence[SelftestCase], leader: 
         cases=rows,
         state_bytes=args.state_size or DEFAULT_STATE_BYTES,
         timeouts=list(advise(rows, is_sized=args.state_size is not None)),
+        shares_gpu=leader.shares_gpu,
     )
 
 

@@ -168,8 +168,11 @@ def run(kind, plans, *, steps=None, device="cpu", begin=_nothing, change=_nothin
     @perdure.resilient
     def train(round):
         emit("entered", round)
-        where = torch.device("cpu") if device == "cpu" else torch.device(device, round.local_rank)
+        where = torch.device("cpu")
         if device == "cuda":
+            from gpu_kit import own_gpu  # only the jobs on GPUs have its directory in their path
+
+            where = own_gpu()
             torch.cuda.set_device(where)
         dist.init_process_group("gloo" if device == "cpu" else "nccl")
         training = Training(round, kind, where)

@@ -5,6 +5,7 @@ import textwrap
 
 import pytest
 
+from ..faults.harness import HEAD
 from ..warm import run_warm
 from .machines import KITS, NEWEST_PYTHON, CudaPopen, machine_for, torch_version, uses_newest
 
@@ -12,6 +13,7 @@ STUB_HEAD = "from stubcuda import machine"
 """Lets the script of a test with the marker `stub` inject faults."""
 SCRIPT_HEAD = """
 import os, pytest, torch, torch.distributed as dist
+from gpu_kit import own_gpu
 def init_alone(**options):
     dist.init_process_group("nccl", rank=0, world_size=1, store=dist.HashStore(), **options)
 """
@@ -48,7 +50,9 @@ def launch_on_gpus(gpus, launch):
     """Return a function like `launch` whose jobs run on `gpus`."""
 
     def start(source, *, env=None, **options):
-        options = {"nproc": 2, "torch": True, "popen": CudaPopen} | options
+        options = {"nproc": 2, "torch": True, "popen": CudaPopen, "head": HEAD} | options
+        if "own_gpu" in options["head"] + source:
+            options["head"] = "from gpu_kit import own_gpu\n" + options["head"]
         return launch(source, env=gpus.environment(*KITS) | dict(env or {}), **options)
 
     return start

@@ -16,6 +16,7 @@ from unittest import mock
 
 import torch
 import torch.distributed as dist
+from gpu_kit import own_gpu
 from torch import nn
 from trainer_kit import emit, set_flag, wait_flag
 
@@ -168,7 +169,7 @@ def run(plans, *, set_device=True):
     def train(round):
         emit("entered", round, resume=round.resume and round.resume.step)
         plan = plans[round.index] if round.index < len(plans) else (None, None, None)
-        place, device = plan[1], torch.device("cuda", round.local_rank)
+        place, device = plan[1], own_gpu()
         if set_device:
             torch.cuda.set_device(device)
         connect(round, plan, device)

@@ -31,16 +31,15 @@ compile_bytecode() {
     wait
 }
 
-want="$(cat $here/install.sh $here/requirements.txt | sha256sum) $PWD"
+want="$(cat $here/install.sh $here/requirements.txt $here/nvrx.txt | sha256sum) $PWD"
 if [ "$(cat "$prefix/packages.stamp" 2>/dev/null)" != "$want" ]; then
     if [ ! -x "$prefix/bin/python" ]; then
         echo "install.sh: installing the CUDA build of torch into build/cuda (about 7 GB)" >&2
         create_environment
     fi
     install -r $here/requirements.txt
-    # This wheel asks for glibc 2.39, but the checkpoint code that Megatron uses is pure Python.
     install --upgrade --only-binary :all: --platform "manylinux_2_39_$(uname -m)" \
-        --target "$packages" nvidia-resiliency-ext==0.7.1
+        --target "$packages" -r $here/nvrx.txt
     compile_bytecode
     echo "$want" >"$prefix/packages.stamp"
 fi

@@ -1,8 +1,8 @@
 """Where the GPU tests run: on the stub drivers, or on this machine's GPUs with `--real-gpus`.
 
-pytest itself stays in `.venv`. Jobs and scripts run with the Python of build/cuda, which has the CUDA build of torch,
-or with the Python that the variable TESTS_CUDA_PYTHON names. On the stub, tests with the marker `newest` use
-build/cuda-newest instead, which has the newest release of torch.
+On the stub, pytest stays in `.venv`. Jobs and scripts run with the Python of build/cuda, which has the CUDA build of
+torch, and those of tests with the marker `newest` with that of build/cuda-newest. `bin/test --gpus` runs pytest and
+the jobs with one Python, which the variable TESTS_CUDA_PYTHON names.
 """
 
 import functools
@@ -17,6 +17,7 @@ from perdure.protocol.host.versions import numbers
 
 from ..stubcuda.machine import StubMachine, unavailable_reason
 from ..warm import DEADLINE_S, WITH_TORCH, PreloadingPopen
+from .gpu_kit import SHARED
 
 TESTS = Path(__file__).resolve().parents[1]
 OWN_PYTHON = os.environ.get("TESTS_CUDA_PYTHON")
@@ -39,22 +40,31 @@ for name in sys.argv[1:]:
 
 
 class RealMachine:
-    """This machine's GPUs."""
+    """This machine's GPUs. If it has only one, all ranks share that."""
 
     is_real = True
+    is_simulated = "STUBCUDA_DIR" in os.environ
+    """Whether the stub plays this machine, as in CI's run of `bin/test --gpus`."""
 
     @property
     def gpus(self):
         """The number of visible GPUs."""
         return len(describe_real_machine()["gpus"])
 
+    @property
+    def shares_gpu(self):
+        return self.gpus == 1
+
     def environment(self, *paths):
         """Return the variables that a process needs besides those of this one. PYTHONPATH also gets `paths`."""
         inherited = filter(None, [os.environ.get("PYTHONPATH")])
-        return {
+        variables = {
             "PYTHONPATH": os.pathsep.join([*inherited, *map(str, paths)]),
             "CUBLAS_WORKSPACE_CONFIG": ":4096:8",  # cuBLAS then gives the same bits on every stream
         }
+        if self.shares_gpu:
+            variables |= {SHARED: "1", "NCCL_SOCKET_IFNAME": "lo", "NCCL_IB_DISABLE": "1"}
+        return variables
 
 
 class CudaPopen(PreloadingPopen):
@@ -69,9 +79,14 @@ class CudaPopen(PreloadingPopen):
         if OWN_PYTHON or self.python == str(NEWEST_PYTHON):
             paths = (options.get("env") or os.environ).get("PYTHONPATH", "")
             packages = {name.partition(".")[0] for name in self.imports if not os.path.isabs(name)}
-            if missing := missing_modules(self.python, frozenset({*packages, *self.requires}), paths):
-                pytest.skip(f"this environment lacks {', '.join(missing)}")
+            skip_without(self.python, {*packages, *self.requires}, paths)
         super().__init__(command, **options)
+
+
+def skip_without(python, names, paths=""):
+    """Skip the running test unless `python` finds the modules `names` with `paths` as PYTHONPATH."""
+    if missing := missing_modules(python, frozenset(names), paths):
+        pytest.skip(f"this environment lacks {', '.join(missing)}")
 
 
 @functools.cache
@@ -132,10 +147,16 @@ def machine_for(test, directory):
     return machine
 
 
+def _may_share_gpu(test):
+    """Return whether the ranks of a test choose their GPU with `gpu_kit.own_gpu`."""
+    uses_kit = any(test.path.is_relative_to(TESTS / name) for name in ("gpu", "stubcuda"))
+    return uses_kit and not test.get_closest_marker("distinct_gpus")
+
+
 def _real_machine(test, needed):
     if test.get_closest_marker("stub"):
         pytest.skip("needs the stub drivers, for example to inject a hardware fault")
     machine = RealMachine()
-    if machine.gpus < needed:
+    if machine.gpus < needed and not (machine.shares_gpu and _may_share_gpu(test)):
         pytest.skip(f"needs {needed} GPUs, but this machine has {machine.gpus}")
     return machine

@@ -1,12 +1,16 @@
-"""The report that ends a run with `--real-gpus`: the machine, and the results by area."""
+"""The report of a run with `--real-gpus`: the machine, and the results by area.
 
+Each outcome is also appended to a file at once, so that a run that is cut off still tells what has passed.
+"""
+
+import textwrap
 import time
 from collections import Counter, defaultdict
-from pathlib import Path, PurePath
+from pathlib import PurePath
 
 import pytest
 
-from .machines import PYTHON, USUAL_GPUS, describe_real_machine
+from .machines import PYTHON, describe_real_machine
 
 OUTCOMES = ("passed", "failed", "skipped")
 REASON_WIDTH = 200
@@ -30,47 +34,56 @@ def reason_of(report):
 
 
 class GpuReport:
-    """A plugin that prints the report after pytest's own summary. It refuses to start without enough GPUs."""
+    """A plugin that prints the report after pytest's own summary. It refuses to start without a GPU."""
 
-    def __init__(self):
+    def __init__(self, results_file):
+        self._results_file = results_file
         self._began = time.monotonic()
         self._machine = describe_real_machine()
         self._results = {}
         """Test -> the report that decides its outcome."""
-        self._directories = set()
-        if len(self._machine["gpus"]) < USUAL_GPUS or not self._machine["nccl"]:
+        if not self._machine["gpus"] or not self._machine["nccl"]:
             raise pytest.UsageError(
-                f"the tests need {USUAL_GPUS} GPUs and a build of torch with NCCL that the driver supports, "
+                "the tests need a GPU and a build of torch with NCCL that the driver supports, "
                 f"but {PYTHON} has:\n" + "\n".join(self._machine_lines())
             )
+        self._write(*self._machine_lines())
 
     def pytest_collectreport(self, report):
         if report.failed:
-            self._results[report.nodeid] = report
+            self._record(report)
 
     def pytest_runtest_logreport(self, report):
         earlier = self._results.get(report.nodeid)
         if earlier is not None and earlier.failed:
             return
         if report.when == "call" or not report.passed:
-            self._results[report.nodeid] = report
+            self._record(report)
 
-    def pytest_runtest_call(self, item):
-        if directory := item.funcargs.get("tmp_path"):
-            self._directories.add(str(directory.parent))
+    def _record(self, report):
+        self._results[report.nodeid] = report
+        self._write(f"{report.outcome.upper()} {report.nodeid} ({getattr(report, 'duration', 0):.0f} s)")
+        if report.failed:
+            self._write(textwrap.indent(report.longreprtext, "    "))
+
+    def _write(self, *lines):
+        if self._results_file is not None:
+            with open(self._results_file, "a") as file:
+                print(*lines, sep="\n", file=file)
 
     def pytest_unconfigure(self, config):
         minutes, seconds = divmod(round(time.monotonic() - self._began), 60)
         lines = ["", "perdure on this machine's GPUs", *self._machine_lines(), "", *self._table(), *self._reasons()]
         lines += ["", f"Time: {minutes} min {seconds} s"]
-        if results := config.getoption("xmlpath"):
-            lines.append(f"Tracebacks and durations: {Path(results).resolve()}")
-        lines += [f"Logs of the jobs: {directory}" for directory in self._directories]
+        if self._results_file is not None:
+            lines.append(f"Tracebacks and durations: {self._results_file.resolve()}")
         print(*lines, sep="\n")
 
     def _machine_lines(self):
         machine = self._machine
         models = ", ".join(f"{count} x {model}" for model, count in Counter(machine["gpus"]).items())
+        if len(machine["gpus"]) == 1:
+            models += ", which all ranks share"
         return [
             f"GPUs: {models or 'none'}; driver {machine['driver']}",
             f"torch {machine['torch']}, CUDA {machine['cuda']}, NCCL {machine['nccl']}, Python {machine['python']}",

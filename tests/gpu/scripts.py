@@ -66,7 +66,9 @@ class GpuScript(Script):
 
 
 def node_environments(gpus, nodes, nproc=1):
-    """Return, by node name, the variables that give each node `nproc` GPUs of its own."""
+    """Return, by node name, the variables that give each node `nproc` GPUs of its own, unless all share one."""
+    if gpus.shares_gpu:
+        return {f"n{index}": {"CUDA_VISIBLE_DEVICES": last_gpus(gpus, 1)} for index in range(nodes)}
     names = last_gpus(gpus, nodes * nproc).split(",")
     return {f"n{index}": {"CUDA_VISIBLE_DEVICES": ",".join(names[index::nodes])} for index in range(nodes)}
 

@@ -14,6 +14,7 @@ import threading
 import time
 
 import torch
+from gpu_kit import own_gpu
 from trainer_kit import FOLDER, emit, set_flag, wait_flag
 
 from perdure.protocol.messages.agent_rank import Raised
@@ -60,8 +61,8 @@ def _begin_round(run, round):
     Current.plan = _plan_of(round)
     memory = {"allocated": 0, "reserved": 0}
     if torch.cuda.is_initialized():
-        memory["allocated"] = torch.cuda.memory_allocated(round.local_rank)
-        memory["reserved"] = torch.cuda.memory_reserved(round.local_rank)
+        memory["allocated"] = torch.cuda.memory_allocated(own_gpu())
+        memory["reserved"] = torch.cuda.memory_reserved(own_gpu())
     emit("entered", round, **memory)
     _begin_phase(round, "setup")
 

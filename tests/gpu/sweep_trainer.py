@@ -5,6 +5,7 @@ import sys
 import sweep_kit
 import torch
 import torch.distributed as dist
+from gpu_kit import own_gpu
 from torch import nn
 from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
 from torch.distributed.tensor import DTensor
@@ -28,7 +29,7 @@ def local_parameters(model):
 
 @perdure.resilient
 def train(round, kind, steps):
-    device = torch.device("cuda", round.local_rank)
+    device = own_gpu()
     torch.cuda.set_device(device)
     dist.init_process_group("nccl", device_id=device)
     try:

@@ -16,6 +16,7 @@ class TrainerPopen(ScriptPopen):
     imports = (*ScriptPopen.imports, "transformers.trainer")
 
 
+@pytest.mark.distinct_gpus
 def test_fsdp2_through_a_kill(launch, tmp_path, gpus):
     config = {"distributed_type": "FSDP", "num_processes": 2, "mixed_precision": "bf16", "main_process_port": 0}
     config["fsdp_config"] = {"fsdp_version": 2, "fsdp_cpu_ram_efficient_loading": False}

@@ -21,6 +21,7 @@ def perdure(gpus, tmp_path):
     return run
 
 
+@pytest.mark.distinct_gpus
 def test_nproc_per_node_counts_the_visible_gpus(perdure, gpus, tmp_path):
     (tmp_path / "count.py").write_text("import os; print('world of', os.environ['WORLD_SIZE'])")
     words = ("run", "--nproc-per-node=gpu", "--run-dir=run", "count.py")
@@ -52,6 +53,7 @@ def test_doctor_reports_nccl_and_too_few_gpus(perdure, gpus, tmp_path):
         (["--state-size=90000TB"], "another --run-dir"),
     ],
 )
+@pytest.mark.distinct_gpus
 def test_selftest_refuses_what_the_machine_cannot_run(perdure, gpus, words, message):
     code, output = perdure("selftest", *words, CUDA_VISIBLE_DEVICES=last_gpus(gpus, 2))
     assert code == 78
@@ -60,6 +62,7 @@ def test_selftest_refuses_what_the_machine_cannot_run(perdure, gpus, words, mess
 
 @pytest.mark.fault
 @pytest.mark.release
+@pytest.mark.distinct_gpus
 def test_selftest_finds_no_leak_with_nvls(perdure, tmp_path):
     code, output = perdure("selftest", "--nproc=2", "--cases=leaks-nvls")
     assert code == 0, output

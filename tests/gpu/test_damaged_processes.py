@@ -15,8 +15,8 @@ import perdure
 from trainer_kit import emit, meet, set_flag, wait_flag
 
 def begin(round):
-    emit("entered", round, allocated=torch.cuda.memory_allocated(round.local_rank))
-    device = torch.device("cuda", round.local_rank)
+    emit("entered", round, allocated=torch.cuda.memory_allocated(own_gpu()))
+    device = own_gpu()
     torch.cuda.set_device(device)
     dist.init_process_group("nccl", device_id=device)
     assert exchange(round) == 1 - round.rank
@@ -149,7 +149,7 @@ def test_destroying_the_group_in_finally_costs_neither_processes_nor_steps(launc
             global last_round
             last_round = (round.index, round.rank)
             emit("entered", round, resume=round.resume and round.resume.step)
-            torch.cuda.set_device(round.local_rank)
+            torch.cuda.set_device(own_gpu())
             dist.init_process_group("nccl")
             try:
                 torch.manual_seed(0)
@@ -228,7 +228,7 @@ def test_memory_comes_back_or_the_process_is_replaced(launch_on_gpus):
         @perdure.resilient
         def train(round):
             begin(round)
-            unit = torch.cuda.get_device_properties(round.local_rank).total_memory // 100
+            unit = torch.cuda.get_device_properties(own_gpu()).total_memory // 100
             if round.rank == 1 and round.index in (0, 2):
                 kept.append(torch.empty(unit, dtype=torch.uint8, device="cuda"))
             if round.index < 3 and round.rank == 1:
@@ -325,7 +325,7 @@ def test_a_hot_spare_runs_its_first_barrier_on_its_own_gpu(launch_on_gpus, env):
         @perdure.resilient
         def train(round):
             emit("entered", round, gpu=round.local_rank)
-            torch.cuda.set_device(round.local_rank)
+            torch.cuda.set_device(own_gpu())
             dist.init_process_group("nccl")
             dist.barrier()
             values = torch.ones(1, device="cuda")

@@ -14,6 +14,7 @@ def test_the_fork_server_does_not_preload_a_module_that_initialises_cuda(run_on_
     )
 
 
+@pytest.mark.distinct_gpus
 def test_results_name_the_gpu_only_once_cuda_is_in_use(run_on_gpus):
     run_on_gpus(
         """
@@ -27,6 +28,7 @@ def test_results_name_the_gpu_only_once_cuda_is_in_use(run_on_gpus):
     )
 
 
+@pytest.mark.distinct_gpus
 def test_megatrons_state_machine_reruns_with_the_gpus_random_numbers(run_on_gpus):
     run_on_gpus(
         """

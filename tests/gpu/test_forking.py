@@ -39,7 +39,8 @@ def facts():
     capability = cuda.get_device_capability(current_device())
     return is_available(), cuda.device_count(), cuda.get_device_name(0), capability, cuda.is_bf16_supported()
 FACTS = facts()
-KEPT = get_device_properties(1)
+LAST = torch.cuda.device_count() - 1
+KEPT = get_device_properties(LAST)
 assert not hasattr(KEPT, "of_a_later_torch")
 """
 
@@ -56,10 +57,10 @@ def test_a_library_that_queries_the_gpus_is_preloaded_with_the_true_values(run_o
         library._lazy_init()
         assert torch.cuda.is_initialized()
         assert library.FACTS == library.facts()
-        torch.cuda.set_device(1)
-        assert library.current_device() == 1
-        assert repr(library.KEPT) == repr(torch.cuda.get_device_properties(1))
-        assert str(library.KEPT.uuid) == str(torch.cuda.get_device_properties(1).uuid)
+        torch.cuda.set_device(library.LAST)
+        assert library.current_device() == library.LAST
+        assert repr(library.KEPT) == repr(torch.cuda.get_device_properties(library.LAST))
+        assert str(library.KEPT.uuid) == str(torch.cuda.get_device_properties(library.LAST).uuid)
         """
     run_on_gpus(SERVER + textwrap.dedent(source))
 
@@ -113,7 +114,7 @@ def test_a_library_that_asks_triton_gets_the_answer_of_an_initialized_driver(run
 ATTRIBUTES = """
 from cuda.bindings import driver
 def facts():
-    status, device = driver.cuDeviceGet(1)
+    status, device = driver.cuDeviceGet(driver.cuDeviceGetCount()[1] - 1)
     major = driver.cuDeviceGetAttribute(driver.CUdevice_attribute.CU_DEVICE_ATTRIBUTE_COMPUTE_CAPABILITY_MAJOR, device)
     return status, int(device), major, driver.cuDeviceGetCount()
 STATUS = driver.cuInit(0)
@@ -133,7 +134,7 @@ def test_a_library_that_asks_the_driver_for_attributes_gets_the_true_values(run_
         assert library.FACTS == library.facts()
         assert not torch.cuda.is_initialized()
         assert library.STATUS == library.driver.cuInit(0)
-        assert library.FACTS[2][1] == torch.cuda.get_device_capability(1)[0]
+        assert library.FACTS[2][1] == torch.cuda.get_device_capability(library.FACTS[1])[0]
         """
     run_on_gpus(SERVER + textwrap.dedent(source))
 
@@ -148,6 +149,7 @@ def test_a_base_module_that_asks_for_a_gpu_is_rejected(run_on_gpus, tmp_path, ca
     ("selection", "preloaded"),
     [("", True), ("torch.cuda.set_device(1)", False), ("os.environ['CUDA_VISIBLE_DEVICES'] = '1'", False)],
 )
+@pytest.mark.distinct_gpus
 def test_a_restarted_rank_has_the_answers_for_its_own_gpu(launch_on_gpus, gpus, tmp_path, selection, preloaded):
     libraries = tmp_path / "site-packages"
     libraries.mkdir()

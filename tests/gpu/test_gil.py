@@ -36,8 +36,8 @@ def train_with(plan):
     @perdure.resilient
     def train(round):
         emit("entered", round)
-        torch.cuda.set_device(round.local_rank)
-        dist.init_process_group("nccl", device_id=torch.device("cuda", round.local_rank))
+        torch.cuda.set_device(own_gpu())
+        dist.init_process_group("nccl", device_id=own_gpu())
         wait_with_gil(round)
         round.ping(round.index + 1)
         if round.index < len(plan):
@@ -120,7 +120,7 @@ train_with([
 
 UNMODIFIED = """
 import torch, torch.distributed as dist
-torch.cuda.set_device(RANK)
+torch.cuda.set_device(own_gpu())
 dist.init_process_group("nccl", device_id=torch.device("cuda", RANK))
 weights = torch.ones(2, device="cuda", requires_grad=True)
 optimizer = torch.optim.SGD([weights], lr=0.1)

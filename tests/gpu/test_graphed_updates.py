@@ -30,7 +30,7 @@ def build():
 
 @perdure.resilient
 def train(round):
-    torch.cuda.set_device(round.local_rank)
+    torch.cuda.set_device(own_gpu())
     dist.init_process_group("nccl")
     torch.cuda.set_stream(torch.cuda.Stream())
     model, optimizer, update = build()

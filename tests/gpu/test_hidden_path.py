@@ -16,7 +16,7 @@ import itertools, torch, torch.distributed as dist
 
 @perdure.resilient
 def train(round):
-    device = torch.device("cuda", round.local_rank)
+    device = own_gpu()
     torch.cuda.set_device(device)
     dist.init_process_group("nccl", device_id=device)
     for step in itertools.count():

@@ -14,7 +14,7 @@ import torch, torch.distributed as dist
 @perdure.resilient
 def train(round):
     emit("entered", round)
-    device = torch.device("cuda", round.local_rank)
+    device = own_gpu()
     torch.cuda.set_device(device)
     dist.init_process_group("nccl", device_id=device)
     model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(2, 2).to(device))

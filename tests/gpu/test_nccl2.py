@@ -27,7 +27,7 @@ from torch import nn
 from torch.distributed.fsdp import fully_shard
 
 def connect(**options):
-    torch.cuda.set_device(int(os.environ["LOCAL_RANK"]))
+    torch.cuda.set_device(own_gpu())
     dist.init_process_group("nccl", **options)
     assert dist.group.WORLD._get_backend(torch.device("cuda")).name() == "nccl2"
 """
@@ -151,7 +151,7 @@ def read_sum(group):
 @perdure.resilient
 def train(round):
     emit("entered", round)
-    connect(device_id=torch.device("cuda", round.local_rank))
+    connect(device_id=own_gpu())
     round.ping(round.index + 1)
     meet_fault(round, 0, "new_group")
     dist.new_group([0])
@@ -177,7 +177,7 @@ def test_a_rank_that_creates_a_subgroup_or_waits_in_one_keeps_its_process(launch
 OWN_GROUPS = """
 @perdure.resilient
 def train(round):
-    connect(device_id=torch.device("cuda", round.local_rank))
+    connect(device_id=own_gpu())
     for _ in range(3):
         alone = dist.new_group([round.rank])
         dist.all_reduce(torch.ones(1, device="cuda"), group=alone)
@@ -283,7 +283,7 @@ def test_a_rank_with_a_slow_gpu_is_named(request, launch_on_gpus, kind, is_unmod
 RECORDED = """
 from perdure.worker_runtime.collectives.operations import operations
 
-torch.cuda.set_device(RANK)
+torch.cuda.set_device(own_gpu())
 dist.init_process_group("cpu:gloo,cuda:nccl", device_id=torch.device("cuda", RANK))
 part = dist.split_group(split_ranks=[[0, 1]], group_desc="part")
 values, other = torch.ones(4, device="cuda"), torch.ones(4, device="cuda")

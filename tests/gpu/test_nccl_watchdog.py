@@ -15,7 +15,7 @@ import perdure
 @perdure.resilient
 def train(round):
     os.environ["TORCH_NCCL_ASYNC_ERROR_HANDLING"] = "3"
-    device = torch.device("cuda", round.local_rank)
+    device = own_gpu()
     torch.cuda.set_device(device)
     dist.init_process_group("nccl", device_id=device, timeout=timedelta(seconds=100))
     groups = [

@@ -10,7 +10,7 @@ from stubcuda import machine
 
 @perdure.resilient
 def train(round):
-    torch.cuda.set_device(round.local_rank)
+    torch.cuda.set_device(own_gpu())
     dist.init_process_group("nccl")
     state = {"weight": torch.zeros(1 << 15, device="cuda")}
     emit("entered", round, step=round.checkpointer.restore(state), weight=state["weight"][0].item())

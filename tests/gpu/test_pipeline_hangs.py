@@ -20,8 +20,8 @@ def exchange(round):
 
 @perdure.resilient
 def train(round):
-    torch.cuda.set_device(round.local_rank)
-    dist.init_process_group("nccl", device_id=torch.device("cuda", round.local_rank))
+    torch.cuda.set_device(own_gpu())
+    dist.init_process_group("nccl", device_id=own_gpu())
     for step in range(1, 12):
         if step == 7:
             disturb(round)
@@ -67,7 +67,7 @@ import torch, torch.distributed as dist
 
 @perdure.resilient
 def train(round):
-    torch.cuda.set_device(round.local_rank)
+    torch.cuda.set_device(own_gpu())
     dist.init_process_group("nccl")
     used, unused = dist.new_group(), dist.new_group()
     ones = torch.ones(1, device="cuda")

@@ -120,7 +120,7 @@ def test_the_trainer_is_interrupted_before_the_abort_returns(launch_on_gpus, gpu
         @perdure.resilient
         def train(round):
             emit("entered", round)
-            dist.init_process_group("nccl", device_id=torch.device("cuda", round.local_rank))
+            dist.init_process_group("nccl", device_id=own_gpu())
             try:
                 meet(round)
                 if (round.index, round.rank) == (0, 1):

@@ -7,7 +7,7 @@ import pytest
 from ..cli.selftest.running import DEADLINE_S, finish, start  # noqa: F401
 from ..faults.framework_scripts import SCRIPTS
 from ..rehearsals.conftest import rehearse, start_rehearsal, work  # noqa: F401
-from .machines import KITS, CudaPopen
+from .machines import KITS, CudaPopen, last_gpus
 from .scripts import node_environments
 
 pytestmark = pytest.mark.fault
@@ -61,6 +61,8 @@ def selftest(start, work, gpus):  # noqa: F811
 
 @pytest.mark.release
 @pytest.mark.gpus(3)
+@pytest.mark.distinct_gpus
+@pytest.mark.whole_gpu
 def test_the_selftest_survives_faults_and_a_lost_node(selftest):
     report = selftest("--cases=devices,kill-rank0-save,hang-backward,node-loss", nodes=3, nproc=1)
     survivors = [report["cases"][name]["survivors"] for name in ("kill-rank0-save", "hang-backward", "node-loss")]
@@ -68,6 +70,8 @@ def test_the_selftest_survives_faults_and_a_lost_node(selftest):
 
 
 @pytest.mark.newest
+@pytest.mark.distinct_gpus
+@pytest.mark.whole_gpu
 def test_the_selftest_passes_with_the_newest_torch(selftest, gpus):
     other_cases = "devices,[!d]*"
     cases = selftest(f"--cases=default-ddp-kill,default-fsdp2-sticky,{other_cases}", nodes=2, nproc=1)["cases"]
@@ -85,6 +89,28 @@ def test_the_selftest_passes_with_the_newest_torch(selftest, gpus):
 
 @pytest.mark.release
 @pytest.mark.gpus(4)
+@pytest.mark.distinct_gpus
+@pytest.mark.whole_gpu
 def test_the_whole_selftest_passes_on_two_nodes(selftest):
     report = selftest(nodes=2, nproc=2)
     assert report["cases"]["node-loss"]["survivors"] == 2
+
+
+@pytest.mark.whole_gpu
+def test_two_ranks_of_the_selftest_share_the_only_gpu(start, work, gpus):  # noqa: F811
+    env = gpus.environment() | {"CUDA_VISIBLE_DEVICES": last_gpus(gpus, 1)}
+    process = start("--cases=default-ddp-kill,kill-item,sticky-error", env=env, popen=CudaPopen)
+    code, output, report = finish(process, work)
+    assert code == 0, output
+    assert {case["status"] for case in report["cases"].values()} == {"pass"}
+    assert report["shares_gpu"]
+    assert len({rank["NCCL_HOSTID"] for rank in report["ranks"]}) == 2
+    assert "The ranks shared this machine's only GPU" in output
+
+
+def test_the_selftest_shares_no_gpu_if_it_is_given_the_number_of_ranks(start, work, gpus):  # noqa: F811
+    env = gpus.environment() | {"CUDA_VISIBLE_DEVICES": last_gpus(gpus, 1)}
+    refused = start("--nproc=2", env=env, popen=CudaPopen)
+    _, error = refused.communicate(timeout=DEADLINE_S)
+    assert refused.returncode == 78
+    assert "has 1 GPU for 2 ranks" in error

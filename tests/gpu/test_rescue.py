@@ -37,7 +37,7 @@ def test_a_healthy_step_with_ddp_and_fsdp2_waits_for_the_gpu_once(launch_on_gpus
 
         @perdure.resilient
         def train(round):
-            torch.cuda.set_device(round.local_rank)
+            torch.cuda.set_device(own_gpu())
             dist.init_process_group("nccl")
             replicated = nn.Sequential(nn.Linear(4, 4), nn.BatchNorm1d(4)).cuda()
             model = nn.Sequential(nn.parallel.DistributedDataParallel(replicated), fully_shard(nn.Linear(4, 4)))

@@ -127,6 +127,7 @@ def test_preparing_a_save_does_not_disturb_the_capture_of_a_graph(launch_on_gpus
         assert [call["code"] for call in gpus.calls("pin")] == [0]
 
 
+@pytest.mark.distinct_gpus
 def test_tensors_that_a_fresh_state_lacks_are_created_on_the_gpu(run_on_gpus):
     run_on_gpus(
         """

@@ -11,7 +11,7 @@ import torch, torch.distributed as dist
 from torch import nn
 
 def main():
-    device = torch.device("cuda", int(os.environ["LOCAL_RANK"]))
+    device = own_gpu()
     torch.cuda.set_device(device)
     dist.init_process_group("nccl", device_id=device)
     torch.manual_seed(dist.get_rank())

@@ -16,13 +16,14 @@ def test_the_gpu_is_asked_for_a_sticky_error(run_on_gpus):
         assert fault_of("CUDA error: invalid argument").has_failed_device, "without a context, the text decides"
         assert not torch.cuda.is_initialized()
 
-        zero = torch.zeros(1, device="cuda:1")
+        last = torch.cuda.device_count() - 1
+        zero = torch.zeros(1, device=last)
         with mock.patch.object(sticky_errors, "_query", lambda devices: threading.Event().wait()):
             assert fault_of("CUDA error: invalid argument").has_failed_device, "without an answer, the text decides"
         sticky_errors.ANSWER_S = 60
         assert not fault_of("CUDA error: invalid argument").has_failed_device
         assert fault_of("CUDA error: uncorrectable ECC error encountered").has_failed_device
-        assert devices_with_context() == [1]
+        assert devices_with_context() == [last]
 
         with contextlib.suppress(RuntimeError):
             torch._assert_async(zero)

@@ -33,6 +33,7 @@ from .machines import CudaPopen
 pytestmark = pytest.mark.fault
 
 HERE = Path(__file__).parent
+BRIDGE = pytest.param("bridge", marks=[pytest.mark.release, pytest.mark.distinct_gpus])
 LINES = {"ddp": 20, "fsdp2": 12, "bridge": 6}
 PHASES = {"start": 1, "setup": 4, "step": 5}
 """How often a line is drawn from each phase."""
@@ -127,7 +128,7 @@ def summarize(job, rounds):
 
 
 @pytest.mark.timeout(0)
-@pytest.mark.parametrize("kind", ["fsdp2", *(in_release(kind) for kind in ("ddp", "bridge"))])
+@pytest.mark.parametrize("kind", ["fsdp2", in_release("ddp"), BRIDGE])
 def test_the_round_after_an_interrupt_at_any_line_is_exact(launch_on_gpus, tmp_path, kind):
     count = int(os.environ.get("SWEEP_LINES", LINES[kind]))
     seed = int(os.environ.get("SWEEP_SEED", 0))

@@ -8,7 +8,7 @@ SCRIPT = """
 import torch, torch.distributed as dist
 from torch import nn
 
-device = torch.device("cuda", int(os.environ["LOCAL_RANK"]))
+device = own_gpu()
 torch.cuda.set_device(device)
 dist.init_process_group("nccl", device_id=device)
 model = nn.parallel.DistributedDataParallel(nn.Linear(4, 4).to(device))

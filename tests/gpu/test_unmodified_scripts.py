@@ -18,7 +18,7 @@ import contextlib, resource, torch, torch.distributed as dist
 resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
 
 def connect():
-    torch.cuda.set_device(int(os.environ["LOCAL_RANK"]))
+    torch.cuda.set_device(own_gpu())
     dist.init_process_group("nccl")
     values = torch.ones(4, device="cuda")
     dist.all_reduce(values)

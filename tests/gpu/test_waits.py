@@ -22,7 +22,7 @@ def test_a_rank_with_a_slow_gpu_is_named(launch_on_gpus, kind):
         from perdure.worker_runtime.collectives.devices import devices_with_context
         @perdure.resilient
         def train(round):
-            device = torch.device("cuda", round.local_rank)
+            device = own_gpu()
             dist.init_process_group("nccl", device_id=device)
             if {kind == "fsdp"}:
                 torch.cuda.set_device(device)

@@ -59,22 +59,20 @@ class StubMachine:
             than `kernel_us`. A missing wait between two streams then gives wrong results.
         network: Whether a peer's death or abort becomes `ncclRemoteError`, as over a network. Otherwise it goes
             unnoticed, as over NVLink.
-        shared_gpus: Whether two ranks of a communicator may use the same GPU of the same node.
     """
 
     is_real = False
+    is_simulated = True
+    shares_gpu = False
     built = BUILT
 
-    def __init__(
-        self, directory, gpus=4, memory_mb=1024, *, kernel_us=0, stream_seed=0, network=False, shared_gpus=False
-    ):
+    def __init__(self, directory, gpus=4, memory_mb=1024, *, kernel_us=0, stream_seed=0, network=False):
         self.directory = Path(directory)
         self.gpus = gpus
         self.memory_mb = memory_mb
         self.kernel_us = kernel_us
         self.stream_seed = stream_seed
         self.network = network
-        self.shared_gpus = shared_gpus
         self.directory.mkdir(parents=True, exist_ok=True)
 
     @classmethod
@@ -87,7 +85,6 @@ class StubMachine:
             kernel_us=_setting("KERNEL_US", 0),
             stream_seed=_setting("STREAM_SEED", 0),
             network=bool(_setting("NETWORK", 0)),
-            shared_gpus=bool(_setting("SHARED_GPUS", 0)),
         )
 
     def environment(self, *paths):
@@ -107,7 +104,6 @@ class StubMachine:
             "STUBCUDA_KERNEL_US": str(self.kernel_us),
             "STUBCUDA_STREAM_SEED": str(self.stream_seed),
             "STUBCUDA_NETWORK": str(int(self.network)),
-            "STUBCUDA_SHARED_GPUS": str(int(self.shared_gpus)),
         }
 
     def uuid(self, gpu):

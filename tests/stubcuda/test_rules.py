@@ -17,8 +17,9 @@ def enter(rank):
     global store
     store = dist.FileStore("store", 2)
     store.set_timeout(datetime.timedelta(minutes=4))
-    torch.cuda.set_device(rank)
-    dist.init_process_group("nccl", rank=rank, world_size=2, store=store, device_id=torch.device("cuda", rank))
+    os.environ["LOCAL_RANK"] = str(rank)
+    torch.cuda.set_device(own_gpu())
+    dist.init_process_group("nccl", rank=rank, world_size=2, store=store, device_id=own_gpu())
     main(rank)
 
 torch.multiprocessing.start_processes(enter, nprocs=2, start_method="fork")
@@ -50,6 +51,7 @@ def test_results_do_not_depend_on_the_hosts_threads(run_on_gpus, tmp_path):
     assert (tmp_path / "sums-1").read_text() == (tmp_path / "sums-3").read_text()
 
 
+@pytest.mark.distinct_gpus
 def test_devices_have_their_own_generators_and_memory(run_on_gpus):
     run_on_gpus(
         """
@@ -131,6 +133,7 @@ def test_a_graph_runs_only_when_replayed_and_another_thread_can_invalidate_its_c
 EXPANDABLE = "expandable_segments:True"
 
 
+@pytest.mark.whole_gpu
 def test_an_expandable_segment_grows_in_place_and_returns_its_memory(run_on_gpus):
     run_on_gpus(
         """
@@ -266,7 +269,7 @@ def test_collectives_and_messages_give_true_results(run_two_ranks, non_blocking)
             dist.reduce_scatter(output, list(mine().chunk(2)))
             assert output.item() == [12, 14][rank]
 
-            dist.reduce_scatter(output, list(mine().chunk(2)), dist.ReduceOp.PREMUL_SUM(0.5))
+            dist.reduce_scatter(output, list(mine().chunk(2)), dist._make_nccl_premul_sum(0.5))
             assert output.item() == [6, 7][rank]
 
             output = torch.empty(2, device="cuda")
@@ -335,6 +338,32 @@ def test_an_open_group_holds_back_collectives_unless_they_have_a_single_rank(run
     )
 
 
+@pytest.mark.parametrize("has_own_hosts", [False, True])
+def test_two_ranks_can_share_a_gpu_only_as_different_hosts(run_on_gpus, has_own_hosts):
+    run_on_gpus(
+        f"""
+        def connect(rank):
+            store = dist.FileStore("store", 2)
+            dist.init_process_group("nccl", rank=rank, world_size=2, store=store, device_id=torch.device("cuda", 0))
+
+        def main(rank):
+            if not {has_own_hosts}:
+                with pytest.raises(dist.DistBackendError, match="invalid usage"):
+                    connect(rank)
+                return
+            os.environ["NCCL_HOSTID"] = f"host-{{rank}}"
+            connect(rank)
+            value = torch.ones(1, device="cuda")
+            dist.all_reduce(value)
+            assert value.item() == 2
+            dist.destroy_process_group()
+
+        torch.multiprocessing.start_processes(main, nprocs=2, start_method="fork")
+        """
+    )
+
+
+@pytest.mark.whole_gpu
 def test_a_communicator_holds_device_memory_outside_the_allocator_until_its_abort(run_on_gpus):
     run_on_gpus(
         """

@@ -12,6 +12,8 @@ from urllib.parse import quote
 import torch
 from torch import Tensor
 
+from .ranks import dist
+
 cuda: Any = torch.cuda
 """torch.cuda is not fully typed."""
 
@@ -30,14 +32,21 @@ class Ballast:
         self._size_file = Path(run_dir, f"ballast-{quote(os.environ['PERDURE_SLOT'], safe='')}")
         self._blocks: list[Tensor] = []
 
-    def fill_free_memory(self) -> None:
-        """Leave room for another training like the one that has just ended, which has set up NCCL and cuBLAS."""
+    def fill_free_memory(self, *, is_shared: bool) -> None:
+        """Leave room for another training like the one that has just ended, which has set up NCCL and cuBLAS.
+
+        is_shared: all ranks use this GPU, and divide its free memory.
+        """
         # An integrated GPU shares the host's memory, so filling it would invoke the kernel's OOM killer.
         if self._device.type != "cuda" or cuda.get_device_properties(self._device).is_integrated:
             return
         training_bytes = cuda.max_memory_reserved(self._device)
         cuda.empty_cache()
         free, capacity = cuda.mem_get_info(self._device)
+        if is_shared:
+            least = torch.tensor([free], device=self._device)
+            dist.all_reduce(least, dist.ReduceOp.MIN)  # no rank fills the GPU before all have measured it
+            free = int(least.item()) // dist.get_world_size()
         headroom = min(HEADROOM_BYTES, int(HEADROOM_SHARE * capacity))
         self._size_file.write_text(str(max(free - training_bytes - headroom, 0)))
         self.fill_as_before()

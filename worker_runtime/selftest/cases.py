@@ -108,6 +108,8 @@ class SelftestJob(msgspec.Struct, frozen=True):
     """The time limit of one case."""
     state_bytes: int = DEFAULT_STATE_BYTES
     """The size of each rank's state in the `checkpoint` case."""
+    shares_gpu: bool = False
+    """Whether all ranks use the same GPU."""
 
     @property
     def transfer_s(self) -> float:

@@ -60,7 +60,7 @@ class DefaultJob:
         self._cases = [BY_NAME[name] for name in job.cases]
         self._last_step = timeline.compared_step(len(self._cases))
         self._found = new_observation()
-        self._device = select_device(round.local_rank, job.backend)
+        self._device = select_device(round.local_rank, job.backend, shares_gpu=job.shares_gpu)
         self._on_gpu = self._device.type == "cuda"
         self._ballast = Ballast(self._device, job.run_dir)
 
@@ -75,7 +75,7 @@ class DefaultJob:
             publish(self._round, self._job, "ready", started)
             self._train_reference(Training(parallelism, size, self._device))
             gc.collect()  # a forked loader worker would crash if it collected the reference's CUDA objects
-            self._ballast.fill_free_memory()
+            self._ballast.fill_free_memory(is_shared=self._job.shares_gpu)
         training = Training(parallelism, size, self._device)
         self._note_lap("setup_s")
         self._train(training)

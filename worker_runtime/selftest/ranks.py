@@ -22,13 +22,22 @@ VARIABLES = ("NCCL_", "TORCH_NCCL_", "TORCH_CPP_", "TORCH_FR_", "GLOO_", "CUDA_V
 """Prefixes of the environment variables whose effective values go into the report."""
 
 
-def select_device(local_rank: int, backend: str) -> torch.device:
+def select_device(local_rank: int, backend: str, *, shares_gpu: bool = False) -> torch.device:
     if backend != "nccl":
         return torch.device("cpu")
+    if shares_gpu:
+        _pose_as_own_host()
     # Slurm may show each task only its own GPU.
     device = torch.device("cuda", local_rank % max(torch.cuda.device_count(), 1))
     torch.cuda.set_device(device)
     return device
+
+
+def _pose_as_own_host() -> None:
+    """Let this process share its GPU with another rank, which NCCL refuses only within one host."""
+    os.environ["NCCL_HOSTID"] = f"perdure-selftest-{os.getpid()}"
+    os.environ.setdefault("NCCL_SOCKET_IFNAME", "lo")
+    os.environ.setdefault("NCCL_IB_DISABLE", "1")
 
 
 def describe_rank(device: torch.device) -> dict[str, str]:

@@ -30,7 +30,7 @@ class Trial:
         self.found = new_observation()
         self._log = JsonLines(Path(job.run_dir, LOG_NAME), LoggedEvent)
         round.ping(self.step)
-        self.device = select_device(round.local_rank, job.backend)
+        self.device = select_device(round.local_rank, job.backend, shares_gpu=job.shares_gpu)
 
     def init_group(self, *, eager: bool = False) -> None:
         """Create the default process group. NCCL connects in the first collective, unless `eager`."""

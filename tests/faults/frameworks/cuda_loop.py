@@ -8,6 +8,7 @@ import numpy as np
 import torch
 import torch.distributed as dist
 from framework_kit import OPTIONS, STEPS, begin_round, enter_directory, finish, noise, rank, reach
+from gpu_kit import own_gpu
 from torch import nn
 from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
 from torch.utils.data import DataLoader, DistributedSampler
@@ -77,7 +78,7 @@ def plain_steps(total, loader, **state):
 
 def train(steps):
     begin_round()
-    device = torch.device("cuda", int(os.environ["LOCAL_RANK"]))
+    device = own_gpu()
     torch.cuda.set_device(device)
     dist.init_process_group("nccl", device_id=device)
     random.seed(0)

@@ -84,7 +84,6 @@ struct ncclComm {
   int gpu;
   bool is_blocking;
   bool is_over_network;
-  bool allows_shared_gpus;
   long created_ns;
 
   // Set by the initialisation.

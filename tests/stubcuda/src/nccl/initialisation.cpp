@@ -60,8 +60,7 @@ ncclComm_t new_communicator(int device, bool is_blocking) {
       .device = device,
       .gpu = gpu,
       .is_blocking = is_blocking,
-      .is_over_network = setting("NETWORK", 0) != 0,
-      .allows_shared_gpus = setting("SHARED_GPUS", 0) != 0,
+      .is_over_network = setting("NETWORK", 0) != 0 || getenv("NCCL_HOSTID"),
       .created_ns = std::chrono::nanoseconds(Clock::now().time_since_epoch()).count(),
   };
 }
@@ -89,6 +88,13 @@ void allocate_buffers(ncclComm_t comm) {
   check_cuda(device_code);
 }
 
+// Rule: NCCL_HOSTID replaces the host's identity (misc/utils.cc, getHostHash). Gap: the stub then takes all peers
+// for remote ones, even those with the same value.
+std::string host_identity() {
+  const char* given = getenv("NCCL_HOSTID");
+  return given ? given : node_name();
+}
+
 void join(ncclComm_t comm, const std::string& name, int size, int rank) {
   check_cuda(cudaSetDevice(comm->device));
   record("connect", comm->gpu, {{"rank", rank}, {"size", size}, {"ports", __builtin_popcount(listed_ports())}});
@@ -96,7 +102,7 @@ void join(ncclComm_t comm, const std::string& name, int size, int rank) {
   comm->size = size;
   comm->rank = rank;
   comm->shared = map_shared_state(name, size);
-  Place place = {.node_hash = std::hash<std::string>()(node_name()), .gpu = comm->gpu};
+  Place place = {.node_hash = std::hash<std::string>()(host_identity()), .gpu = comm->gpu};
   comm->shared->members[rank].pid = getpid();
   comm->shared->members[rank].node_hash = place.node_hash;
   comm->shared->members[rank].ports = listed_ports();
@@ -106,7 +112,7 @@ void join(ncclComm_t comm, const std::string& name, int size, int rank) {
   unlink(machine_file(name).c_str());  // every rank has mapped it
 
   // Rule: two ranks must not use the same GPU of the same host (init.cc, initTransportsRank).
-  if (std::set(places.begin(), places.end()).size() < places.size() && !comm->allows_shared_gpus) {
+  if (std::set(places.begin(), places.end()).size() < places.size()) {
     fputs("stubcuda: two ranks of a communicator use the same GPU\n", stderr);
     throw NcclError{ncclInvalidUsage};
   }
