@@ -26,7 +26,7 @@ from pathlib import Path
 import psutil
 import pynvml
 from gpu_costs import Figures, figures_of, table
-from gpu_jobs import FULL, PARTS, SCRIPTS, SMALLEST, Plan
+from gpu_jobs import FULL, PARTS, SAVE, SCRIPTS, SMALLEST, Plan
 from harness import BenchmarkFailed, Job, isolate_network, machine, print_table
 
 DEADLINE_S = 300
@@ -54,7 +54,10 @@ class MemoryPeaks:
 
     def _used(self) -> tuple[int, int]:
         host = psutil.virtual_memory()
-        return host.total - host.available, pynvml.nvmlDeviceGetMemoryInfo(self._gpu).used
+        on_gpu = 0
+        with contextlib.suppress(pynvml.NVMLError_NotSupported):  # an integrated GPU, or the stub
+            on_gpu = pynvml.nvmlDeviceGetMemoryInfo(self._gpu).used
+        return host.total - host.available, on_gpu
 
     def _saved_bytes(self) -> int:
         if not self._save.is_relative_to("/dev/shm"):
@@ -74,21 +77,22 @@ class MemoryPeaks:
 def launch(job: Job, plan: Plan, caches: Path) -> None:
     paths = [SCRIPTS, SCRIPTS.parent, SCRIPTS / "site-packages", *filter(None, [os.environ.get("PYTHONPATH")])]
     process = job.start(
-        [*plan.launcher(job.folder), str(plan.script), json.dumps(plan.script_options())],
+        ["env", f"--chdir={job.folder}", *plan.launcher, str(plan.script), json.dumps(plan.script_options())],
         CUDA_VISIBLE_DEVICES=os.environ.get("CUDA_VISIBLE_DEVICES", "0").split(",")[0],
         GROUP_RANK="0",  # ft_launcher orders the nodes by it
         JOB_HOME=str(job.folder),
         NCCL_SOCKET_IFNAME="lo",
         PYTHONPATH=os.pathsep.join(map(str, paths)),
+        TMPDIR=str(caches),  # /dev/shm may not allow compiled code to run
         TORCHINDUCTOR_CACHE_DIR=str(caches / "inductor"),
         TRITON_CACHE_DIR=str(caches / "triton"),
     )
     job.essential = [process]
 
 
-def measure(job: Job, plan: Plan, storage: Path, caches: Path) -> Figures:
+def measure(job: Job, plan: Plan, caches: Path) -> Figures:
     """Let a launched job train, and return its figures."""
-    peaks = MemoryPeaks(storage / "save")
+    peaks = MemoryPeaks(job.folder / SAVE)
 
     def has_ended() -> bool:
         if not job.events("fault"):
@@ -116,12 +120,12 @@ def keep_logs(job: Job, target: Path) -> None:
         shutil.copy(path, target)
 
 
-def run_part(args: argparse.Namespace, storage: Path, caches: Path) -> bool:
+def run_part(args: argparse.Namespace, caches: Path) -> bool:
     """Run a part's jobs, and print each one's figures and then the table. Return whether all jobs have worked."""
     sizes = SMALLEST if args.smallest else FULL
     if args.interval:
         sizes = sizes._replace(interval=args.interval)
-    plans = [plan for plan in PARTS[args.part](sizes, storage) if not args.jobs or plan.name in args.jobs]
+    plans = [plan for plan in PARTS[args.part](sizes) if not args.jobs or plan.name in args.jobs]
     found: dict[str, Figures] = {}
     with contextlib.ExitStack() as stack:
         jobs = [stack.enter_context(Job()) for _ in plans]
@@ -132,8 +136,8 @@ def run_part(args: argparse.Namespace, storage: Path, caches: Path) -> bool:
                 job.wait_for("imports", lambda job=job: bool(job.events("imported")), DEADLINE_S)
         for job, plan in zip(jobs, plans, strict=True):
             try:
-                found[plan.name] = figures = measure(job, plan, storage, caches)
-                if "torchrun" in found:
+                found[plan.name] = figures = measure(job, plan, caches)
+                if "torchrun" in found and figures["gpu_bytes"]:
                     extra_bytes = figures["gpu_bytes"] - found["torchrun"]["gpu_bytes"]
                     figures["extra_gpu_per_byte"] = extra_bytes / figures["state_bytes"]
                 print(f"{plan.name}: {', '.join(f'{name} {value:.5g}' for name, value in figures.items())}")
@@ -142,8 +146,7 @@ def run_part(args: argparse.Namespace, storage: Path, caches: Path) -> bool:
             finally:
                 job.kill_all()
                 keep_logs(job, args.results / args.part / plan.name)
-                for directory in storage.iterdir():
-                    shutil.rmtree(directory)
+                shutil.rmtree(job.folder)
     print_table(list(table(args.part, found)))
     return len(found) == len(plans)
 
@@ -175,12 +178,12 @@ def main() -> None:
     args = parser.parse_args()
     isolate_network()
     with (
-        tempfile.TemporaryDirectory(prefix="bench-", dir=args.storage.resolve()) as storage,
         tempfile.TemporaryDirectory(prefix="bench-") as caches,
         contextlib.redirect_stdout(Tee(args.results / f"{args.part}.txt")),
     ):
         print(f"GPU: {pynvml.nvmlDeviceGetName(first_gpu())}; {machine()}")
-        has_worked = run_part(args, Path(storage), Path(caches))
+        tempfile.tempdir = str(args.storage.resolve())  # for the jobs' directories
+        has_worked = run_part(args, Path(caches))
     sys.exit(not has_worked)
 
 

@@ -1,13 +1,14 @@
 """The jobs of `gpu.py`: their launchers, their scripts and the scripts' options. Each job has one rank."""
 
 import sys
-from collections.abc import Callable
 from pathlib import Path
 from typing import Any, NamedTuple
 
 from harness import PEERS, PERDURE, free_port
 
 SCRIPTS = Path(__file__).resolve().parents[1] / "tests" / "gpu" / "whole_jobs"
+SAVE, LOCAL = "save", "local"
+"""The directories of the checkpoints, within that of a job."""
 Options = dict[str, Any]
 
 
@@ -45,7 +46,7 @@ TRIALS = 2
 class Plan(NamedTuple):
     """One job.
 
-    launcher: returns the command that precedes the script, for the job's directory.
+    launcher: the command that precedes the script.
     interval: the steps between its checkpoints, or 0.
     first_saves: how many checkpoints come before the measured ones.
     faults: the kinds of fault that follow the last measured interval.
@@ -53,7 +54,7 @@ class Plan(NamedTuple):
     """
 
     name: str
-    launcher: Callable[[Path], list[str]]
+    launcher: list[str]
     script: Path
     options: Options
     interval: int = 0
@@ -82,11 +83,11 @@ def elastic_options() -> list[str]:
     return [*rendezvous, "--local-addr=127.0.0.1", "--nnodes=1", "--nproc-per-node=1"]
 
 
-def torchrun(folder: Path) -> list[str]:
+def torchrun() -> list[str]:
     return [sys.executable, "-m", "torch.distributed.run", *elastic_options()]
 
 
-def ft_launcher(folder: Path) -> list[str]:
+def ft_launcher() -> list[str]:
     """Its intervals are shorter than by default, and the timeouts are those of Bridge's guide."""
     return [
         sys.executable,
@@ -104,8 +105,8 @@ def ft_launcher(folder: Path) -> list[str]:
     ]
 
 
-def perdure(*options: str) -> Callable[[Path], list[str]]:
-    return lambda folder: [*PERDURE, "run", "--nproc=1", f"--run-dir={folder / 'run'}", *options]
+def perdure(*options: str) -> list[str]:
+    return [*PERDURE, "run", "--nproc=1", "--run-dir=run", *options]
 
 
 # ---- the parts ------------------------------------------------------------------------------------------------
@@ -122,70 +123,69 @@ EXPERTS = {
 }
 
 
-def with_blocks(size: Options, model: Options, save: Path, fields: Options, **blocks: Options) -> Options:
-    checkpoint = {"save": str(save), "load": str(save), "save_interval": RARE, "async_save": True, "most_recent_k": 1}
+def with_blocks(size: Options, model: Options, fields: Options, **blocks: Options) -> Options:
+    checkpoint = {"save": SAVE, "load": SAVE, "save_interval": RARE, "async_save": True, "most_recent_k": 1}
     return size | {"blocks": {"model": model, "checkpoint": checkpoint | fields, **blocks}}
 
 
-def frequent_checkpoints(sizes: Sizes, size: Options, model: Options, storage: Path, *, has_faults: bool) -> list[Plan]:
+def frequent_checkpoints(sizes: Sizes, size: Options, model: Options, *, has_faults: bool) -> list[Plan]:
     """Return the jobs of Bridge with standby checkpoints, and that with NVRx's local checkpoints."""
     standbys = perdure(f"--standby-interval={sizes.standby_interval}")
-    own = with_blocks(size, model, storage / "save", {})
-    megatrons = with_blocks(size, model, storage / "save", MEGATRONS_WRITER)
+    own = with_blocks(size, model, {})
+    megatrons = with_blocks(size, model, MEGATRONS_WRITER)
     local_fields = {
         "non_persistent_ckpt_type": "local",
-        "non_persistent_local_ckpt_dir": str(storage / "local"),
+        "non_persistent_local_ckpt_dir": LOCAL,
         "non_persistent_save_interval": sizes.interval,
         "ckpt_assume_constant_structure": True,
     }
-    local = with_blocks(size, model, storage / "save", local_fields, ft={"enable_ft_package": True})
+    local = with_blocks(size, model, local_fields, ft={"enable_ft_package": True})
     kill = ("kill",) if has_faults else ()
     both = ("kill", "exception") if has_faults else ()
     return [
         Plan("perdure-standby", standbys, BRIDGE, own, sizes.standby_interval, TRIALS),
-        Plan("nvrx-local", ft_launcher, BRIDGE, local, sizes.interval, 1, both),
+        Plan("nvrx-local", ft_launcher(), BRIDGE, local, sizes.interval, 1, both),
         Plan("perdure-standby-megatrons-writer", standbys, BRIDGE, megatrons, sizes.standby_interval, TRIALS, kill),
     ]
 
 
-def bridge_plans(sizes: Sizes, storage: Path) -> list[Plan]:
-    save = storage / "save"
-    plain = with_blocks(sizes.bridge, {}, save, {"save": None, "load": None, "async_save": False})
-    durable = with_blocks(sizes.bridge, {}, save, {"save_interval": sizes.interval})
+def bridge_plans(sizes: Sizes) -> list[Plan]:
+    plain = with_blocks(sizes.bridge, {}, {"save": None, "load": None, "async_save": False})
+    durable = with_blocks(sizes.bridge, {}, {"save_interval": sizes.interval})
     tuned_fields = {"save_interval": sizes.interval, "ckpt_assume_constant_structure": True}
-    tuned = with_blocks(sizes.bridge, {}, save, tuned_fields, ft={"enable_ft_package": True})
+    tuned = with_blocks(sizes.bridge, {}, tuned_fields, ft={"enable_ft_package": True})
     return [
-        Plan("torchrun", torchrun, BRIDGE, plain | {"steps": sizes.interval}),
+        Plan("torchrun", torchrun(), BRIDGE, plain | {"steps": sizes.interval}),
         Plan("perdure", perdure(), BRIDGE, durable, sizes.interval, TRIALS, ("kill", "exception"), is_relaunched=True),
-        Plan("async-save", ft_launcher, BRIDGE, tuned, sizes.interval, 1, ("kill",)),
-        *frequent_checkpoints(sizes, sizes.bridge, {}, storage, has_faults=True),
+        Plan("async-save", ft_launcher(), BRIDGE, tuned, sizes.interval, 1, ("kill",)),
+        *frequent_checkpoints(sizes, sizes.bridge, {}, has_faults=True),
     ]
 
 
-def experts_plans(sizes: Sizes, storage: Path) -> list[Plan]:
+def experts_plans(sizes: Sizes) -> list[Plan]:
     model = EXPERTS | {"moe_ffn_hidden_size": 2 * sizes.experts["width"]}
-    return frequent_checkpoints(sizes, sizes.experts, model, storage, has_faults=False)
+    return frequent_checkpoints(sizes, sizes.experts, model, has_faults=False)
 
 
-def loop_plans(sizes: Sizes, storage: Path) -> list[Plan]:
+def loop_plans(sizes: Sizes) -> list[Plan]:
     plain, loop = SCRIPTS / "train_plain.py", SCRIPTS / "train_loop.py"
     large = sizes.loop | {"parallelism": "none"}
     short = sizes.short_steps | {"parallelism": "none", "log_interval": 10}
-    saves = (f"--save={storage / 'save'}", "--most-recent-k=1")
+    saves = (f"--save={SAVE}", "--most-recent-k=1")
     durable = perdure(*saves, f"--save-interval={sizes.interval}")
     rare = (*saves, f"--save-interval={RARE}")
     standbys = perdure(*rare, f"--standby-interval={sizes.standby_interval}")
-    torchs = large | {"blocks": {"checkpoint": {"save": str(storage / "save"), "save_interval": sizes.interval}}}
+    torchs = large | {"blocks": {"checkpoint": {"save": SAVE, "save_interval": sizes.interval}}}
     faults = ("kill", "exception")
     return [
-        Plan("torchrun", torchrun, plain, large | {"steps": sizes.interval}),
+        Plan("torchrun", torchrun(), plain, large | {"steps": sizes.interval}),
         Plan("perdure", durable, loop, large, sizes.interval, TRIALS, faults, is_relaunched=True),
-        Plan("async-save", ft_launcher, PEERS / "gpu_async_save.py", torchs, sizes.interval, 1, faults),
+        Plan("async-save", ft_launcher(), PEERS / "gpu_async_save.py", torchs, sizes.interval, 1, faults),
         Plan("perdure-standby", standbys, loop, large, sizes.standby_interval, TRIALS),
-        Plan("torchrun-short-steps", torchrun, plain, short),
+        Plan("torchrun-short-steps", torchrun(), plain, short),
         Plan("perdure-short-steps", perdure(*rare), loop, short),
         Plan(
-            "probes", torchrun, PEERS / "gpu_probes.py", short | {"blocks": {"copy": {"bytes": sizes.transfer_bytes}}}
+            "probes", torchrun(), PEERS / "gpu_probes.py", short | {"blocks": {"copy": {"bytes": sizes.transfer_bytes}}}
         ),
     ]
 

@@ -26,6 +26,7 @@ class Checkpoints:
         self._optimizer = optimizer
         self._group = dist.new_group(backend="gloo")
         self._stager = DefaultStager(StagingOptions())
+        self._stager._state_dict_stager.close = lambda: None  # torch 2.11 would drop the cache after each save
         self._planner = dcp.DefaultSavePlanner(enable_plan_caching=True)
         self._pending = None
         optimizer.register_step_pre_hook(self._await_copy)

@@ -1,7 +1,8 @@
 """bin/test --gpus: runs the GPU tests and the GPU benchmark on this machine. One GPU is enough.
 
 The parts run in the order of their importance, and each takes under eight minutes on 16 cores. Each appends its results
-to PART.txt in the directory of results as it goes. Other arguments go to pytest, and leave out the benchmark.
+to PART.txt in the directory of results as it goes. Other arguments go to pytest, and leave out the benchmark
+unless --parts names it.
 
 The Python and torch are those of the environment PERDURE_VENV, or else those of `python3` if that has a CUDA build of
 torch. Otherwise the command installs build/cuda.
@@ -119,7 +120,7 @@ def run_tests(name, args, further):
     command += ["--real-gpus", "-m", "cuda and not stub", "-o", f"testpaths={part.paths}", *part.options]
     command += [f"--gpu-results={args.results / name}.txt", f"--numprocesses={count_workers()}"]
     if args.smallest:
-        command += ["-k", part.smallest]
+        command += ["-k", part.smallest, "--strict-skips"]
     with tempfile.TemporaryDirectory(prefix="gpus-") as scratch:
         try:
             return subprocess.run(

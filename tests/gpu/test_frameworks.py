@@ -4,12 +4,11 @@ import pytest
 
 from .scripts import AFTER_STICKY_WITH_DDP, GpuScript, ScriptPopen
 
-pytestmark = [pytest.mark.fault, pytest.mark.xdist_group("frameworks on GPUs")]
+pytestmark = [pytest.mark.fault, pytest.mark.distinct_gpus, pytest.mark.xdist_group("frameworks on GPUs")]
 
 FAULTS = {5: "raise 1", 8: "kill 0", 12: "stall 1", 14: "sticky 1", 17: "raise 0"}
 """A checkpoint is due every 3 steps, an epoch has 6, and the framework saves after step 10."""
 SCRIPTS = {"huggingface": "cuda_trainer", "lightning": "cuda_lightning"}
-FRAMEWORKS = ["huggingface", pytest.param("lightning", marks=pytest.mark.distinct_gpus)]
 
 
 class FrameworksPopen(ScriptPopen):
@@ -21,7 +20,7 @@ class FrameworksPopen(ScriptPopen):
     )
 
 
-@pytest.mark.parametrize("framework", FRAMEWORKS)
+@pytest.mark.parametrize("framework", SCRIPTS)
 def test_ddp(launch, tmp_path, gpus, framework):
     run = GpuScript(launch, tmp_path, gpus, SCRIPTS[framework], popen=FrameworksPopen)
     resumed = run.survive(FAULTS, framework=framework)
@@ -30,7 +29,7 @@ def test_ddp(launch, tmp_path, gpus, framework):
 
 
 @pytest.mark.release
-@pytest.mark.parametrize("framework", FRAMEWORKS)
+@pytest.mark.parametrize("framework", SCRIPTS)
 def test_fsdp2(launch, tmp_path, gpus, framework):
     run = GpuScript(launch, tmp_path, gpus, SCRIPTS[framework], popen=FrameworksPopen, fsdp=True)
     resumed = run.survive(FAULTS, framework=framework)
@@ -40,7 +39,6 @@ def test_fsdp2(launch, tmp_path, gpus, framework):
 
 @pytest.mark.release
 @pytest.mark.parametrize("state_dict_type", ["sharded", "full"])
-@pytest.mark.distinct_gpus
 def test_lightnings_fsdp_strategy_continues_with_the_next_batch(launch, tmp_path, gpus, state_dict_type):
     run = GpuScript(launch, tmp_path, gpus, "cuda_lightning", popen=FrameworksPopen, fsdp1=state_dict_type)
     job = run.run_job({"step 5": "raise 1", "step 11": "kill 0"}, framework="lightning")

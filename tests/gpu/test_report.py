@@ -52,14 +52,13 @@ total +1 +1 +3
 FAILED test_sample.py::test_fails: ValueError: wrong bits
 
 Time: \d+ min \d+ s
-Tracebacks and durations: \S+/results.xml
-Logs of the jobs: \S+/jobs
+Tracebacks and durations: \S+/results.txt
 \Z"""
 
 
 def run_sample(gpus, directory):
     (directory / "test_sample.py").write_text(SAMPLE)
-    options = ["-p", "perdure.tests.conftest", "--real-gpus", "-m", "cuda", "--junitxml=results.xml", "--basetemp=jobs"]
+    options = ["-p", "perdure.tests.conftest", "--real-gpus", "-m", "cuda", "--gpu-results=results.txt", "--basetemp=jobs"]
     env = os.environ | gpus.environment(*KITS)
     env |= {"PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1", "TESTS_CUDA_PYTHON": str(PYTHON)}
     command = [sys.executable, "-m", "pytest", *options]
@@ -72,12 +71,15 @@ def test_the_report_names_the_machine_and_each_outcome(gpus, tmp_path):
     done = run_sample(gpus, tmp_path)
     assert done.returncode == pytest.ExitCode.TESTS_FAILED
     assert re.search(REPORT, done.stdout), done.stdout + done.stderr
+    results = (tmp_path / "results.txt").read_text()
+    assert re.findall(r"^[A-Z]+(?= test_sample)", results, re.MULTILINE) == ["PASSED", "FAILED", *["SKIPPED"] * 3]
+    assert "wrong bits" in results
 
 
 @pytest.mark.release
-def test_a_torch_that_sees_too_few_gpus_is_refused(gpus, tmp_path):
-    gpus.gpus = 1
+def test_a_torch_that_sees_no_gpu_is_refused(gpus, tmp_path, monkeypatch):
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "")
     done = run_sample(gpus, tmp_path)
     assert done.returncode == pytest.ExitCode.USAGE_ERROR
-    assert "the tests need 2 GPUs" in done.stderr
-    assert "GPUs: 1 x Stub GPU" in done.stderr
+    assert "the tests need a GPU" in done.stderr
+    assert "GPUs: none" in done.stderr

@@ -3,7 +3,6 @@
 import torch
 import transformers
 from framework_kit import OPTIONS, STEPS, begin_round, enter_directory, finish, reach
-from gpu_kit import own_gpu
 
 
 class Faults(transformers.TrainerCallback):
@@ -13,7 +12,6 @@ class Faults(transformers.TrainerCallback):
 
 enter_directory()
 begin_round()
-torch.cuda.set_device(own_gpu())
 torch.use_deterministic_algorithms(True)
 transformers.set_seed(0)
 size = {"hidden_size": 16, "intermediate_size": 16, "num_hidden_layers": 1, "num_attention_heads": 2}

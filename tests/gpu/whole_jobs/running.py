@@ -12,7 +12,7 @@ from pathlib import Path
 
 from perdure.worker_runtime.agent.processes.held_port import HeldPort
 
-from ...faults.harness import KNOBS
+from ...faults.harness import KNOBS, command_line
 from ..machines import KITS, CudaPopen
 from ..scripts import node_environments
 
@@ -106,15 +106,28 @@ class Training:
         self._check_causes([fault.split() for fault in faults.values() if not fault.startswith("preemption")])
 
     def _start_job(self, faults, settings):
-        usual = dict.fromkeys(KNOBS) | TIMEOUTS | {"nproc": RANKS}
-        if self._node_env:
-            usual |= {"nodes": list(self._node_env), "node_env": self._node_env, "nproc": 1}
+        settings = dict.fromkeys(KNOBS) | TIMEOUTS | settings
         if "save" in settings:
-            settings = settings | {"save": self.home / settings["save"]}
-        command = self._command(self._script, {"faults": faults})
-        env = self._environment(self.home)
-        self.jobs.append(self._launch("", command=command, env=env, popen=CudaPopen, cold=True, **usual | settings))
-        return self.jobs[-1]
+            settings["save"] = self.home / settings["save"]
+        nodes = list(self._node_env) or ["n0"]
+        nproc = 1 if self._node_env else RANKS
+
+        def launcher(index):
+            place = [f"--nproc={nproc}", f"--nnodes={len(nodes)}", f"--node-rank={index}", "--run-dir=run"]
+            return [*place, *command_line(settings), "--"]
+
+        job = self._launch(
+            "",
+            command=self._command(self._script, {"faults": faults}),
+            env=self._environment(self.home),
+            nodes=nodes,
+            node_env=self._node_env,
+            launcher=launcher,
+            popen=CudaPopen,
+            cold=True,
+        )
+        self.jobs.append(job)
+        return job
 
     def _preempt(self, job, step):
         job.wait_for((self.home / f"fault-{step}").exists, f"step {step}", DEADLINE_S)

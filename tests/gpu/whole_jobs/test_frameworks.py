@@ -7,15 +7,14 @@ from .running import ALL_FAULTS, SAVES
 
 pytestmark = [pytest.mark.fault, pytest.mark.release]
 
+PACKAGES = {"huggingface": "transformers", "lightning": "lightning"}
 
-@pytest.mark.parametrize(
-    ("framework", "package", "nodes"),
-    [("huggingface", "transformers", None), ("lightning", "lightning", 2)],
-    ids=["huggingface", "lightning"],
-)
-def test_ddp(new_training, framework, package, nodes):
-    skip_without(CudaPopen.python, [package])
-    training = new_training(f"train_{framework}.py", nodes=nodes)
+
+@pytest.mark.parametrize("framework", PACKAGES)
+def test_ddp(new_training, framework):
+    """Each rank has its own node, because both frameworks take a rank's GPU from its local rank."""
+    skip_without(CudaPopen.python, [PACKAGES[framework]])
+    training = new_training(f"train_{framework}.py", nodes=2)
     training.start_plain()
     training.survive(ALL_FAULTS, framework=framework, **SAVES)
     assert training.digests() == training.plain_digests()
