@@ -237,7 +237,7 @@ def test_only_another_architecture_excuses_a_skipped_gpu_test(
 
 
 ROOT = Path(__file__).resolve().parents[1]
-CUDA_INSTALLERS = ["tests/gpu/install.sh", "tests/stubcuda/install.sh", "tests/integrations/megatron/install.sh"]
+CUDA_INSTALLERS = ["tests/gpu/install.sh", "tests/stubcuda/install.sh"]
 NEWEST_INSTALLER = "tests/gpu/newest/install.sh"
 OTHER_PROGRAMS = ["bin/setup", "tests/integrations/install.sh", "tests/s3/install.sh", "build/cuda/bin/python"]
 OTHER_PROGRAMS += ["tests/launchers/install.sh", ".venv/bin/python", ".venv/bin/ruff", ".venv/bin/pyright"]
@@ -256,8 +256,7 @@ class MockCheckout:
         self.mock("tools/apt-get", "exit 100")
         for name in ("bash", "sh", "env", "dirname", "nproc", "ln", "realpath", "cat", "grep"):
             (directory / "tools" / name).symlink_to(shutil.which(name))
-        for name in ("bin/test", "tests/gpu/run.sh", "tests/gpu/count_gpus.py"):
-            shutil.copy(ROOT / name, directory / name)
+        shutil.copy(ROOT / "bin/test", directory / "bin/test")
 
     def mock(self, name, then=""):
         path = self.directory / name
@@ -385,7 +384,7 @@ def test_the_command_for_real_gpus_needs_no_compiler_and_no_x86(checkout):
     checkout.mock(".venv/bin/python", "env")
     done = checkout.run("--gpus", "-k", "saving", SLURM_CONF="/etc/slurm.conf")
     assert done.returncode == 0, done.stderr
-    assert checkout.cuda_installations() == ["tests/gpu/install.sh", "tests/integrations/megatron/install.sh"]
+    assert checkout.cuda_installations() == ["tests/gpu/install.sh"]
     (call,) = checkout.calls(".venv/bin/python")
     assert "--real-gpus -m cuda" in call
     assert call.endswith("-k saving")

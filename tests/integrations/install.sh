@@ -2,7 +2,7 @@
 # Installs each tests/integrations/packages/NAME.txt into build/packages/NAME, or only the sets that are named.
 # These sets are for the Python of .venv. The sets cuda/NAME are for build/cuda, and `install.sh cuda` installs all of them.
 # `install.sh release` installs the sets release/NAME, which only the release suite needs. So does `install.sh cuda/release`.
-# tests/newest_python.sh installs the sets newest/NAME for its own Python.
+# `install.sh newest` installs the sets with which the release suite runs the torch of .venv on the stub drivers.
 # These packages stay out of both, because frameworks change their behaviour when they find one of them, and because
 # some are other versions of a package there. Each file lists all that its Python lacks, so pip never pulls another torch.
 set -euo pipefail

@@ -1,6 +1,6 @@
 """torchtitan's own entry point, attached from the command line. test_integrations.py tests version 0.2.
 
-These jobs use version 0.4. Under tests/newest_python.sh they use 0.5, which needs the newest torch.
+These jobs use version 0.4. With the Python of .venv they use 0.5, which needs the newest torch.
 """
 
 import pytest
@@ -20,7 +20,7 @@ FAULTS = {"step 5": "raise 1", "step 8": "kill 1", "step 9": "preempt 0"}
 
 class RecipePopen(TorchtitanPopen):
     imports = (*CudaPopen.imports, RECIPE)
-    packages = "newest/torchtitan-0.5" if "python-newest" in PYTHON.parts else "cuda/torchtitan-0.4"
+    packages = "newest/torchtitan-0.5" if ".venv" in PYTHON.parts else "cuda/torchtitan-0.4"
 
 
 @pytest.mark.parametrize("version", [None, in_release("0.9.0")])
