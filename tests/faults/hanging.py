@@ -109,7 +109,7 @@ class Slow(Dataset[int]):
 
 def waits_for_a_worker(round: perdure.Round, groups: State) -> None:
     own_multiprocessing_directory()
-    for _ in DataLoader(Slow(), num_workers=1):  # HANGS
+    for _ in DataLoader(Slow(), num_workers=1, multiprocessing_context="fork"):  # HANGS
         pass
 
 

@@ -129,7 +129,9 @@ def test_persistent_workers_continue_with_their_random_numbers():
 
     class WithWorkers(Trainer):
         def get_eval_dataloader(self, eval_dataset=None):
-            loader = DataLoader(self.eval_dataset, 3, num_workers=1, persistent_workers=True)
+            loader = DataLoader(
+                self.eval_dataset, 3, num_workers=1, persistent_workers=True, multiprocessing_context="fork"
+            )
             return self._eval_dataloaders.setdefault("eval", prepare(loader))
 
     trainer = WithWorkers(Augmented(0))

@@ -1,6 +1,7 @@
-"""Scripts with loader workers, started as a user starts them. tests/newest_python.sh runs them too.
+"""Scripts with loader workers, started as a user starts them.
 
-From Python 3.14 on, a loader's workers come from a fork server that imports the script, and get their data set pickled.
+Before Python 3.14, a rank forks its loader's workers by default. From then on, they come from a fork server that
+imports the script, and get their data set pickled.
 """
 
 import sys
@@ -10,9 +11,10 @@ import pytest
 
 from perdure.protocol.exit_codes import ExitCode
 
+from ...suites import in_release
 from ..framework_scripts import DEADLINE_S, SCRIPTS, Script
 
-pytestmark = [pytest.mark.fault, pytest.mark.cold, pytest.mark.release]
+pytestmark = [pytest.mark.fault, pytest.mark.cold]
 
 SLOW_IMPORTS = {"soft_timeout": 200, "hard_timeout": 230, "barrier_timeout": 300, "forming_timeout": 300}
 
@@ -24,9 +26,10 @@ def temporary():
         yield directory
 
 
-@pytest.mark.parametrize("framework", ["loop", "huggingface", "lightning"])
-def test_a_kill_and_a_stop_change_no_bit(temporary, launch, tmp_path, framework):
-    run = Script(launch, tmp_path, framework, 2, {})
+@pytest.mark.parametrize("start_method", [in_release("fork"), "forkserver"])
+@pytest.mark.parametrize("framework", ["loop", in_release("huggingface"), in_release("lightning")])
+def test_a_kill_and_a_stop_change_no_bit(temporary, launch, tmp_path, framework, start_method):
+    run = Script(launch, tmp_path, framework, 2, {"start_of_workers": start_method})
     run.command = [sys.executable, str(SCRIPTS / "with_workers" / f"train_{framework}.py")]
     run.env |= {"PYTHONPATH": str(SCRIPTS), "TMPDIR": temporary}
     job = run.start_job({"step 6": "kill 1", "step 11": "hold 0"}, framework=framework, **SLOW_IMPORTS)

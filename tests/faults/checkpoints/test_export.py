@@ -138,7 +138,7 @@ def train(round):
     optimizer, data = torch.optim.AdamW(body.parameters()), torch.arange(512.0).view(64, 8)
     sampler = DistributedSampler(data)
     sampler.generator = np.random.RandomState(0)
-    loader = DataLoader(data, 4, sampler=sampler, num_workers=1)
+    loader = DataLoader(data, 4, sampler=sampler, num_workers=1, multiprocessing_context="fork")
     for step, batch in round.steps(3, net=net, optimizer=optimizer, loader=loader):
         optimizer.zero_grad()
         net.body(batch + np.random.rand()).square().mean().backward()

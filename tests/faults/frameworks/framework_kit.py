@@ -38,6 +38,9 @@ def enter_directory():
     os.chdir(os.environ.get("SCRIPT_DIRECTORY", "."))
     if OPTIONS.get("overlap"):
         overlap_small_copies()
+    if "workers" in str(OPTIONS):
+        # A fork server would import the script again, and most of them have no guard for `__main__`.
+        multiprocessing.set_start_method(OPTIONS.get("start_of_workers", "fork"), force=True)
     if "num_workers" in str(OPTIONS):  # see trainer_kit.own_multiprocessing_directory
         multiprocessing.util.get_temp_dir()
 

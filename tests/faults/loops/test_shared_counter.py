@@ -3,6 +3,8 @@
 TRAINER = """
 import multiprocessing, os, signal, torch
 
+multiprocessing.set_start_method("fork")
+
 class Masks:
     def __init__(self):
         self.count = multiprocessing.Value("i", -1)

@@ -25,7 +25,7 @@ LOADERS = """
 
     class Prefetcher:
         def __init__(self, **options):
-            self.loader = DataLoader(Augmented(), 4, num_workers=1, persistent_workers=True, collate_fn=Mixup(), **options)
+            self.loader = DataLoader(Augmented(), 4, num_workers=1, persistent_workers=True, collate_fn=Mixup(), multiprocessing_context="fork", **options)
 
         def __len__(self):
             return len(self.loader)

@@ -165,7 +165,8 @@ def train(round):
     model, dataset = nn.Linear(4, 4), Rows()
     model.bank, model.labels = torch.zeros(2), None
     optimizer = torch.optim.SGD(model.parameters(), lr=0.0)
-    loader = torch.utils.data.DataLoader(dataset, sampler=torch.utils.data.DistributedSampler(dataset), num_workers=1)
+    sampler = torch.utils.data.DistributedSampler(dataset)
+    loader = torch.utils.data.DataLoader(dataset, sampler=sampler, num_workers=1, multiprocessing_context="fork")
     for step, batch in round.steps(int(os.environ["STEPS"]), model=model, optimizer=optimizer, loader=loader):
         model(batch).sum().backward()
         optimizer.step()

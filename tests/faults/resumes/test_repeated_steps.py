@@ -46,7 +46,7 @@ kinds = [
     head,
     lambda output: output,  # the worker's generator
 ]
-loader = DataLoader(Samples(), None, num_workers=1, collate_fn=tuple)
+loader = DataLoader(Samples(), None, num_workers=1, collate_fn=tuple, multiprocessing_context="fork")
 for step, (inputs, _) in perdure.steps(21, model=model, optimizer=optimizer, loader=loader):
     model.recent.put(step)
     if step == 16:

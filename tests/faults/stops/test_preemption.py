@@ -29,8 +29,10 @@ def train(round):
     state = state_at(0)
     start = round.checkpointer.restore(state) or 0
     own_multiprocessing_directory()
-    loader = iter(DataLoader(Data(), num_workers=1, persistent_workers=True))
-    next(loader)
+    context = os.environ.get("START_METHOD", "fork")
+    with round.pause(max=200):  # a fork server imports torch first
+        loader = iter(DataLoader(Data(), num_workers=1, persistent_workers=True, multiprocessing_context=context))
+        next(loader)
     emit("entered", round, worker=loader._workers[0].pid)
     for step in range(start + 1, 1_000_000):
         next(loader)
@@ -46,8 +48,9 @@ def train(round):
     emit("returned", round, step=step)
     time.sleep(0.005)
 
-train()
-emit("left")
+if __name__ == "__main__":
+    train()
+    emit("left")
 """
 """Each rank has a DataLoader worker."""
 
@@ -72,11 +75,14 @@ def assert_saved(job: Job, folder: Path, code: int) -> None:
 
 
 @pytest.mark.smoke
-def test_every_process_gets_sigterm_and_none_dies_of_it(launch: Callable[..., Job], tmp_path: Path) -> None:
+@pytest.mark.parametrize("start_method", ["fork", "forkserver"])
+def test_every_process_gets_sigterm_and_none_dies_of_it(
+    launch: Callable[..., Job], tmp_path: Path, start_method: str
+) -> None:
     """Agents, controller, ranks, DataLoader workers and all other processes get the signal twice in
     quick succession.
     """
-    job = training(launch, tmp_path, nodes=("n0", "n1"), nproc=1)
+    job = training(launch, tmp_path, nodes=("n0", "n1"), nproc=1, env={"START_METHOD": start_method})
     for key in 2 * processes_with(job.mark):
         send(key, signal.SIGTERM)
     assert_saved(job, tmp_path, 143)

@@ -1,4 +1,4 @@
-"""The data set of the scripts in this directory, whose loaders start workers in this Python's default way."""
+"""The data set of the scripts in this directory, whose loaders have workers."""
 
 import torch
 
