@@ -75,6 +75,8 @@ COLD = "TESTS_START_COLD"
 """With this variable, programs start by exec. With the value `steady`, they still apply tests/steady.py."""
 UNSTEADY = "TESTS_UNSTEADY"
 """With this variable, templates do not apply tests/steady.py."""
+WITHOUT_TRITON = "TESTS_WITHOUT_TRITON"
+"""A template for CPUs hides Triton, which would report its objects as leaked at each exit that skips their teardown."""
 ROOM = 100_000
 """Bytes reserved in the template's arguments and environment, to be overwritten so that /proc shows the program's."""
 DEADLINE_S = 300.0
@@ -216,6 +218,8 @@ def _start_template(
     with theirs:
         command = [python, "-P", __file__, str(theirs.fileno()), *imports, " " * ROOM]
         env = {**_first_environ, **dict(variables), "OMP_NUM_THREADS": "1", "ROOM": " " * ROOM}
+        if python == sys.executable and "TESTS_CUDA_PYTHON" not in env:
+            env[WITHOUT_TRITON] = "1"
         process = TemplateProcess(
             command, env=env, pass_fds=[theirs.fileno()], stdin=subprocess.DEVNULL, start_new_session=True
         )
@@ -391,6 +395,8 @@ def _keep_at_exit() -> None:
 
 if __name__ == "__main__":
     gc.disable()  # torch is a million objects, none of them garbage
+    if WITHOUT_TRITON in os.environ:
+        sys.modules["triton"] = None
     for name in sys.argv[2:-1]:
         sys.path.insert(0, name) if os.path.isabs(name) else importlib.import_module(name)
     if UNSTEADY not in os.environ:

@@ -22,6 +22,7 @@ A forked rank must behave like a freshly started interpreter, although it never 
 The agent imports this module for its constants, so it imports no heavy library.
 """
 
+import atexit
 import builtins
 import ctypes
 import fcntl
@@ -143,6 +144,7 @@ def main() -> None:
     if request is not None:
         sock.close()
         target = _become(request, imports.made)
+        atexit.register(_unfreeze_for_nanobind, os.getpid())
         if "PERDURE_OBSERVED" in os.environ:
             importlib.import_module("perdure.worker_runtime.rank.observer.process").start()
         _initialize_cuda(imports.initializations.values())
@@ -526,6 +528,16 @@ def _become(request: Request, made: dict[str, str | None]) -> PythonTarget:
     if target.unbuffered:
         _unbuffer()
     return target
+
+
+def _unfreeze_for_nanobind(rank: int) -> None:
+    """Let the rank's exit free the preloaded objects, if a library that is built with nanobind would report them.
+
+    Such a library, like Triton from version 3.9 on, prints a list of "leaked" objects after the interpreter's last
+    collection. Otherwise the objects stay frozen, which makes the exit faster. rank: the pid, which excludes its forks.
+    """
+    if os.getpid() == rank and any(kind.__module__ == "nanobind" for kind in type.__subclasses__(type)):
+        gc.unfreeze()
 
 
 def _initialize_cuda(initializations: Iterable[Initialization]) -> None:

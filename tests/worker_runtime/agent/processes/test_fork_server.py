@@ -7,6 +7,7 @@ import sys
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
+from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
@@ -355,6 +356,20 @@ def test_the_orphans_of_a_forked_rank_are_found(run: Run, env: dict[str, str], t
 
 
 @pytest.mark.slow
+def test_nanobind_reports_no_preloaded_object_as_leaked(run: Run, env: dict[str, str], tmp_path: Path) -> None:
+    if find_spec("triton") is None:
+        pytest.skip("Triton is not installed")
+    path = tmp_path / "train.py"
+    path.write_text("import triton")
+
+    async def main() -> None:
+        async with serving(env, print, "triton", cwd=tmp_path) as server:
+            assert await end_of([sys.executable, str(path)], env, server) == (0, "")
+
+    run(main)
+
+
+@pytest.mark.slow
 def test_with_torch(run: Run, env: dict[str, str], tmp_path: Path) -> None:
     """torch and numpy work in a fork, get distinct seeds, and are available immediately."""
     path = tmp_path / "train.py"
@@ -365,7 +380,7 @@ def test_with_torch(run: Run, env: dict[str, str], tmp_path: Path) -> None:
         "dist.init_process_group('gloo', store=dist.HashStore(), rank=0, world_size=1)\n"
         "x = torch.ones(400, 400, requires_grad=True); (x @ x).sum().backward(); dist.all_reduce(x.grad)\n"
         "numpy.ones((300, 300)) @ numpy.ones((300, 300))\n"
-        "loader = torch.utils.data.DataLoader(torch.arange(8), num_workers=1)\n"
+        "loader = torch.utils.data.DataLoader(torch.arange(8), num_workers=1, multiprocessing_context='fork')\n"
         "assert sum(int(b) for b in loader) == 28\n"
         "sys.stderr.write(f'{started} {imported} {x.grad[0, 0]} {torch.rand(1).item()} {numpy.random.rand()}')\n"
         "dist.destroy_process_group()\n"
