@@ -7,6 +7,7 @@ model's dtype has changed since the checkpoint, and the state has to follow it.
 The method is patched while a restore loads objects, so that an optimizer is found behind any wrapper.
 """
 
+import warnings
 from collections.abc import Generator, Iterator, Mapping
 from contextlib import contextmanager
 from copy import copy
@@ -20,6 +21,9 @@ from ...protocol.patching.patches import Patches
 from ..state.in_place import with_entries
 from ..state.kinds import entries_of, is_ordinary, loads_by_default
 from ..state.subclasses import address_of
+
+_CAST_WARNING = "Optimizer.load_state_dict currently casts"
+"""From version 2.16 on, torch warns of each cast. That would mislead, because only the intended ones remain."""
 
 
 class Cast(NamedTuple):
@@ -61,7 +65,8 @@ def recorded_casts(saved_dtypes: Mapping[int, torch.dtype], direct: object = Non
                     state[index] = {**state[index], cast.path[0]: torch.empty(0)}
             return {**loaded, "state": state, "param_groups": list(map(_with_range, loaded["param_groups"]))}
 
-        with self.register_load_state_dict_pre_hook(record):  # runs after the trainer's hooks
+        with self.register_load_state_dict_pre_hook(record), warnings.catch_warnings():  # after the trainer's hooks
+            warnings.filterwarnings("ignore", _CAST_WARNING, FutureWarning)
             original(self, state_dict)
         for cast in casts if loads_as_torch else ():
             cast.undo()

@@ -89,6 +89,7 @@ def test_optimizer_state_follows_a_model_that_is_converted(saved, form):
     learn(*new)
 
 
+@pytest.mark.filterwarnings("ignore:Optimizer.load_state_dict currently casts")
 def test_a_wrapper_may_rely_on_the_cast(saved):
     def state_of(model, optimizer):
         def halved():
