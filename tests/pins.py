@@ -9,7 +9,7 @@ PINNED = HERE / "stored" / "surface"
 
 def comparable(text):
     lines = set(text.splitlines())
-    if find_spec("nvidia_resiliency_ext") is None:  # it has no wheel for Python 3.13
+    if find_spec("nvidia_resiliency_ext") is None:  # its wheels are for Python 3.12 and 3.14
         return {each for each in lines if ".LocalCheckpointManager" not in each}
     return lines
 

@@ -75,9 +75,8 @@ def _is_in_loop(frame: FrameType, line: int) -> bool:
 
 def _has_loop_at(tree: ast.Module, line: int, column: int) -> bool:
     loops = [node for node in ast.walk(tree) if isinstance(node, _LOOPS)]
-    return any(
-        (loop.lineno, loop.col_offset) <= (line, column) < (loop.end_lineno, loop.end_col_offset) for loop in loops
-    )
+    spans = (((loop.lineno, loop.col_offset), (loop.end_lineno or 0, loop.end_col_offset or 0)) for loop in loops)
+    return any(start <= (line, column) < end for start, end in spans)
 
 
 class FirstTraining:

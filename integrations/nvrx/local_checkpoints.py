@@ -27,8 +27,8 @@ try:
     _base: Any = import_module("nvidia_resiliency_ext.checkpointing.local.ckpt_managers.base_manager")
 except ImportError as error:
     raise ImportError(
-        f"perdure's LocalCheckpointManager needs nvidia-resiliency-ext ({error}), "
-        "which has no wheel for Python 3.13 and newer; for older ones: pip install nvidia-resiliency-ext"
+        f"perdure's LocalCheckpointManager needs nvidia-resiliency-ext ({error}). "
+        "With Python 3.12 or 3.14: pip install nvidia-resiliency-ext"
     ) from error
 
 __all__ = ["LocalCheckpointManager"]

@@ -10,6 +10,7 @@ import pytest
 import torch
 import torch.distributed.checkpoint as dcp
 from torch import nn
+from torch.jit._script import script  # torch 2.16 has no public name for it
 
 from perdure import checkpoint_io
 from perdure.checkpoint_io.restore.restore import StateMismatch
@@ -178,7 +179,7 @@ def test_an_object_that_separates_its_tied_tensors_when_it_loads_is_left_alone(s
 
 @pytest.mark.filterwarnings("ignore")
 def test_a_scripted_model_is_restored(saved):
-    trained, fresh = (torch.jit.script(nn.Sequential(nn.Linear(2, 2))) for _ in range(2))
+    trained, fresh = (script(nn.Sequential(nn.Linear(2, 2))) for _ in range(2))
     checkpoint_io.load(saved({"model": trained}), {"model": fresh})
     equal(fresh.state_dict(), trained.state_dict())
 

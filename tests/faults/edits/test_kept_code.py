@@ -292,7 +292,7 @@ class Rows(torch.utils.data.Dataset):
         import losses
         return losses.WEIGHT
 
-scripted = torch.jit.script(layers.scale)(torch.ones(1)).item()
+scripted = torch.jit._script.script(layers.scale)(torch.ones(1)).item()
 compiled = torch.compile(layers.scale, backend="eager", fullgraph=True)(torch.ones(1)).item()
 (loaded,) = torch.utils.data.DataLoader(Rows(), num_workers=1, multiprocessing_context="fork")
 emit("entered", weight=[scripted, compiled, loaded.item()])

@@ -75,7 +75,9 @@ def test_the_doctor_names_a_torch_that_cannot_be_imported(tmp_path):
     assert text.endswith("not checked: ImportError: libcudart.so is missing")
 
 
-@pytest.mark.parametrize(("version", "warns"), [("2.10.0", True), ("2.13.0+cpu", False), ("3.0.0a0", True), ("", False)])
+@pytest.mark.parametrize(
+    ("version", "warns"), [("2.10.0", True), ("2.13.0+cpu", False), ("3.0.0a0", True), ("", False)]
+)
 def test_older_and_newer_versions_are_untested(version, warns):
     assert bool(untested_torch(version)) is warns
 

@@ -384,7 +384,7 @@ TRAINER = """
         dist.destroy_process_group()
 
     if __name__ == "__main__":
-        queue = AsyncCallsQueue(persistent=True)
+        queue = AsyncCallsQueue(persistent=True, cpu_shm_mode=True)  # otherwise its worker needs a GPU
         train(queue)
         queue.close()
 """

@@ -202,7 +202,7 @@ def _checked_call(check: Callable[[Any], None], original: Any, owner: Any, /, *a
     return original(owner, *args, **kwargs)
 
 
-def _with_subclasses(base: type) -> Iterator[type]:
+def _with_subclasses(base: type[object]) -> Iterator[type]:
     yield base
     for subclass in base.__subclasses__():
         yield from _with_subclasses(subclass)

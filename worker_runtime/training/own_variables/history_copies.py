@@ -347,7 +347,8 @@ class _Unpickler(pickle.Unpickler):
             return self._tensors[kind][value].clone()
         if kind == np.ndarray.__name__:
             dtype, shape = option
-            return np.frombuffer(value, dtype).reshape(shape).copy()
+            flat: Any = np.frombuffer(value, dtype)
+            return flat.reshape(shape).copy()
         if _KINDS[kind] in MUTABLE:
             return _container(_KINDS[kind], option, value)
         return _KINDS[kind](value)

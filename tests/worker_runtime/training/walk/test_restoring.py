@@ -60,8 +60,6 @@ def run(trainer, save, stops, *, is_rescued=False):
 
 @pytest.mark.parametrize("name", EXACT)
 def test_two_resumes_are_exact(saved, log, strict, name):
-    if name == "TorchScript" and not hasattr(torch.jit, "script"):
-        pytest.skip("this version of torch has no TorchScript")
     calm = run(EXACT[name], saved, [])
     equal(run(EXACT[name], saved, [CHANGE + 1, CHANGE + 3]), calm)
     equal(run(EXACT[name], saved, [1, CHANGE], is_rescued=True), calm)

@@ -14,6 +14,7 @@ import numpy as np
 import torch
 from torch import nn
 from torch.distributed.algorithms._checkpoint.checkpoint_wrapper import checkpoint_wrapper
+from torch.jit._script import script  # torch 2.16 has no public name for it
 from torch.nn.utils import parametrizations, parametrize, prune
 from torch.optim import SGD, Adam, RAdam, lr_scheduler, swa_utils
 from torch.utils.data import ConcatDataset, DataLoader, Dataset, IterableDataset
@@ -270,7 +271,7 @@ def beside_a_copy(resumed=0):
 
 
 def scripted(resumed=0):
-    model, optimizer = base(torch.jit.script(nn.Sequential(nn.BatchNorm1d(4), nn.Dropout())))
+    model, optimizer = base(script(nn.Sequential(nn.BatchNorm1d(4), nn.Dropout())))
     return {"model": model, "optimizer": optimizer}, lambda step: (
         update(model, optimizer),
         step == CHANGE and model[1].eval(),
