@@ -108,8 +108,8 @@ def measure(job: Job, plan: Plan, caches: Path) -> Figures:
             print(json.dumps({"kind": "relaunch", "t": relaunched_at}), file=file)
         launch(job, plan, caches)
         job.wait_for("resume", lambda: bool(job.events("begins", after=relaunched_at)), DEADLINE_S)
-        if job.events("begins", after=relaunched_at, step=1):
-            raise BenchmarkFailed(f"the second launch has found no checkpoint\n{job.tail()}")
+    if len(job.events("begins", step=1)) > 1:
+        raise BenchmarkFailed(f"a restart has found no checkpoint, and has started over\n{job.tail()}")
     figures = figures_of(plan, job.events())
     return figures | {"host_per_byte": peaks.host / figures["state_bytes"], "gpu_bytes": peaks.gpu}
 

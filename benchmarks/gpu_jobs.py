@@ -106,12 +106,14 @@ def ft_launcher() -> list[str]:
 
 
 def perdure(*options: str) -> list[str]:
-    return [*PERDURE, "run", "--nproc=1", "--run-dir=run", *options]
+    """The timeouts let a job wait for its turn after its imports."""
+    return [*PERDURE, "run", "--nproc=1", "--run-dir=run", "--forming-timeout=1h", "--startup-timeout=1h", *options]
 
 
 # ---- the parts ------------------------------------------------------------------------------------------------
 
 BRIDGE = SCRIPTS / "train_bridge.py"
+PEERS_BRIDGE = PEERS / "gpu_bridge.py"
 RARE = 10_000
 MEGATRONS_WRITER = {"custom_manager_class": "megatron.bridge.training.checkpointing.DefaultCheckpointManager"}
 EXPERTS = {
@@ -144,7 +146,7 @@ def frequent_checkpoints(sizes: Sizes, size: Options, model: Options, *, has_fau
     both = ("kill", "exception") if has_faults else ()
     return [
         Plan("perdure-standby", standbys, BRIDGE, own, sizes.standby_interval, TRIALS),
-        Plan("nvrx-local", ft_launcher(), BRIDGE, local, sizes.interval, 1, both),
+        Plan("nvrx-local", ft_launcher(), PEERS_BRIDGE, local, sizes.interval, 1, both),
         Plan("perdure-standby-megatrons-writer", standbys, BRIDGE, megatrons, sizes.standby_interval, TRIALS, kill),
     ]
 
@@ -157,7 +159,7 @@ def bridge_plans(sizes: Sizes) -> list[Plan]:
     return [
         Plan("torchrun", torchrun(), BRIDGE, plain | {"steps": sizes.interval}),
         Plan("perdure", perdure(), BRIDGE, durable, sizes.interval, TRIALS, ("kill", "exception"), is_relaunched=True),
-        Plan("async-save", ft_launcher(), BRIDGE, tuned, sizes.interval, 1, ("kill",)),
+        Plan("async-save", ft_launcher(), PEERS_BRIDGE, tuned, sizes.interval, 1, ("kill",)),
         *frequent_checkpoints(sizes, sizes.bridge, {}, has_faults=True),
     ]
 

@@ -60,6 +60,8 @@ class Checkpoints:
         )
         older = SAVE / str(step - INTERVAL)
         self._pending.upload_completion.add_done_callback(lambda _: shutil.rmtree(older, ignore_errors=True))
+        if step == INTERVAL:  # the start of the process that writes is not measured
+            self._pending.upload_completion.result()
 
 
 if __name__ == "__main__":

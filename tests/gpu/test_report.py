@@ -58,7 +58,15 @@ Tracebacks and durations: \S+/results.txt
 
 def run_sample(gpus, directory):
     (directory / "test_sample.py").write_text(SAMPLE)
-    options = ["-p", "perdure.tests.conftest", "--real-gpus", "-m", "cuda", "--gpu-results=results.txt", "--basetemp=jobs"]
+    options = [
+        "-p",
+        "perdure.tests.conftest",
+        "--real-gpus",
+        "-m",
+        "cuda",
+        "--gpu-results=results.txt",
+        "--basetemp=jobs",
+    ]
     env = os.environ | gpus.environment(*KITS)
     env |= {"PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1", "TESTS_CUDA_PYTHON": str(PYTHON)}
     command = [sys.executable, "-m", "pytest", *options]

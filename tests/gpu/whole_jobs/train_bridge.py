@@ -4,6 +4,9 @@ The configuration is the base of Bridge's recipes, with the distributed optimize
 Megatron's own, so that the script needs no Transformer Engine.
 """
 
+import megatron.core  # noqa: F401
+
+# isort: split
 import bridge_stand_ins  # noqa: F401
 
 # isort: split
@@ -85,7 +88,11 @@ def configuration():
     return config
 
 
-if __name__ == "__main__":
+def main(*callbacks):
     begin()
     MockGPTLowLevelDataset.size = 600  # 100,000 documents take seconds to draw
-    pretrain(configuration(), forward_step, callbacks=[Probe()])
+    pretrain(configuration(), forward_step, callbacks=[Probe(), *callbacks])
+
+
+if __name__ == "__main__":
+    main()
