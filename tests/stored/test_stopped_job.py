@@ -28,6 +28,9 @@ NEWEST_STEP = dict.fromkeys(UNDISTURBED, 13) | {"job-b7e95cd0": 22, "job-3eb456e
 ARGUMENTS = {"job-c926813d": ("--fold", "0")}
 SIGNING_KEY = "00112233445566778899aabbccddeeff" * 2
 """The made-up key with which the samples after job-3a87bab have signed objects of their scripts' own classes."""
+FORKING = ("job-c926813d", "job-b7e95cd0")
+"""Their scripts have loaders with workers but no `__main__` guard, so they need the start method of Python 3.11."""
+USE_FORK = "import multiprocessing; multiprocessing.set_start_method('fork', force=True)"
 VARYING = (".time", ".since_progress_s", ".age_s", ".action", ".folders.0", ".folders.1")
 
 
@@ -98,6 +101,11 @@ def run_job(sample, job, *arguments, flags=()):
         env["SLURM_RESTART_COUNT"] = "1"  # the killed attempt would continue in its original directories
     if sample.name == "job-3eb456e3":
         env["TORCHDYNAMO_DISABLE"] = "1"  # the compilation takes long, and changes no bit
+    if sample.name in FORKING:
+        site = job / "site"
+        site.mkdir(exist_ok=True)
+        (site / "sitecustomize.py").write_text(USE_FORK)
+        env["PYTHONPATH"] = os.pathsep.join(filter(None, (str(site), env.get("PYTHONPATH"))))
     done = run_warm([*command, *arguments], cwd=job, env=env | {"PERDURE_NODE": "node0", "GLOO_SOCKET_IFNAME": "lo"})
     output = done.stdout + done.stderr
     assert done.returncode == 0, output
