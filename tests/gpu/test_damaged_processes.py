@@ -179,7 +179,7 @@ def test_destroying_the_group_in_finally_costs_neither_processes_nor_steps(launc
     job = finish(launch_on_gpus(source, head=HEAD, env=env, save=tmp_path / "saved", save_interval=100))
     resumes = [job.rounds()[index][0].more["resume"] for index in (1, 2, 3)]
     assert resumes[:2] == [2, 5]
-    if gpus.is_real:
+    if not gpus.is_simulated:
         assert blamed(job) == [1, 1, 1]
         assert replaced(job) == [[], [], []]
         return
@@ -244,7 +244,7 @@ def test_memory_comes_back_or_the_process_is_replaced(launch_on_gpus):
         train()
     """
     # A synchronous collective connects the ranks, so that the functional one does not block the host.
-    head = HEAD.replace("    round.ping(", "    dist.barrier()\n    round.ping(")
+    head = HEAD.replace("    round.ping(", "    dist.all_reduce(torch.ones(1, device=device))\n    round.ping(")
     job = finish(launch_on_gpus(source, head=head))
     assert blamed(job) == [1, 1, 1]
     assert replaced(job) == [[], [], [1]]

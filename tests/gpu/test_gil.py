@@ -121,7 +121,7 @@ train_with([
 UNMODIFIED = """
 import torch, torch.distributed as dist
 torch.cuda.set_device(own_gpu())
-dist.init_process_group("nccl", device_id=torch.device("cuda", RANK))
+dist.init_process_group("nccl", device_id=own_gpu())
 weights = torch.ones(2, device="cuda", requires_grad=True)
 optimizer = torch.optim.SGD([weights], lr=0.1)
 for step in range(8):

@@ -284,7 +284,7 @@ RECORDED = """
 from perdure.worker_runtime.collectives.operations import operations
 
 torch.cuda.set_device(own_gpu())
-dist.init_process_group("cpu:gloo,cuda:nccl", device_id=torch.device("cuda", RANK))
+dist.init_process_group("cpu:gloo,cuda:nccl", device_id=own_gpu())
 part = dist.split_group(split_ranks=[[0, 1]], group_desc="part")
 values, other = torch.ones(4, device="cuda"), torch.ones(4, device="cuda")
 

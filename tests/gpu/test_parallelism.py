@@ -29,6 +29,7 @@ def test_fsdp2_on_two_nodes_and_a_hot_spare(launch, tmp_path, gpus):
     assert resumed == [4, 6, 10, 12, 15]
 
 
+@pytest.mark.distinct_gpus  # over sockets, a peer's death can leave a group of NCCL open, which costs the process
 def test_two_pipeline_stages(launch, tmp_path, gpus):
     run = GpuScript(launch, tmp_path, gpus, "cuda_loop", parallelism="pipeline")
     resumed = run.survive({5: "raise 1", 8: "kill 0", 11: "stall 0", 14: "sticky 1", 17: "raise 0"})

@@ -5,6 +5,7 @@ import re
 import pytest
 
 from ..suites import in_release
+from .machines import CudaPopen, torch_version
 from .recoveries import blamed, replaced
 
 pytestmark = pytest.mark.fault
@@ -98,6 +99,8 @@ def test_a_hang_is_explained_without_the_flight_recorder(run_plans):
 )
 @pytest.mark.usefixtures("older_torch")
 def test_ranks_whose_connect_cannot_be_aborted_are_replaced(run_plans, fault, place, env):
+    if place == "eager init" and torch_version(CudaPopen.python) <= (2, 11, 0):
+        pytest.skip("a non-blocking init_process_group of torch 2.11 returns before the ranks have connected")
     job = run_plans([(fault, place, 1)], env=env, recovery_timeout=5)
     assert blamed(job) == [1]
     assert 0 in replaced(job)[0]

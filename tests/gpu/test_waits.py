@@ -13,7 +13,7 @@ STEPS = {
 
 
 @pytest.mark.parametrize("kind", ["all_reduce", in_release("fsdp")])
-def test_a_rank_with_a_slow_gpu_is_named(launch_on_gpus, kind):
+def test_a_rank_with_a_slow_gpu_is_named(launch_on_gpus, gpus, kind):
     """Every host waits in `item` for equally long. With plain collectives, the trainer never sets its device."""
     job = launch_on_gpus(
         f"""
@@ -45,7 +45,8 @@ def test_a_rank_with_a_slow_gpu_is_named(launch_on_gpus, kind):
     assert job.wait_log("straggler", "as long as its peers")["ranks"] == [1]
     assert job.finish() == 0
     assert job.stragglers() == {1}
-    assert {each.rank: each.more["devices"] for each in job.events("contexts")} == {0: [0], 1: [1]}
+    second_gpu = 0 if gpus.shares_gpu else 1
+    assert {each.rank: each.more["devices"] for each in job.events("contexts")} == {0: [0], 1: [second_gpu]}
 
 
 def test_only_waits_of_the_compute_stream_count(run_on_gpus):

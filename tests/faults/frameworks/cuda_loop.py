@@ -53,7 +53,12 @@ class Pipeline:
         from torch.distributed import pipelining
 
         self.model = nn.ModuleDict({f"stage{rank()}": block()}).to(device)
-        stage = pipelining.PipelineStage(self.model[f"stage{rank()}"], rank(), dist.get_world_size(), device)
+        examples = {}
+        if hasattr(pipelining.PipelineStage, "_shape_inference"):  # see "Other versions" in docs/support.md
+            examples = dict.fromkeys(("input_args", "output_args"), torch.empty(2, WIDTH, device=device))
+        stage = pipelining.PipelineStage(
+            self.model[f"stage{rank()}"], rank(), dist.get_world_size(), device, **examples
+        )
         self._schedule = pipelining.Schedule1F1B(stage, n_microbatches=2, loss_fn=nn.functional.mse_loss)
 
     def sampler(self, rows):
