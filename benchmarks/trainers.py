@@ -30,8 +30,6 @@ from harness import PERDURE, BenchmarkFailed, Job, Row, argument_parser, parse_o
 SCRIPTS = {
     path.stem.removeprefix("train_"): path for path in sorted(Path(__file__).parent.glob("frameworks/train_*.py"))
 }
-LIBRARIES = {"train_megatron": str(Path(__file__).resolve().parents[1] / "build" / "bridge")}
-"""Packages that only one script may see, because their versions conflict with those of the other frameworks."""
 SAVE_EVERY = 20
 WARM_UP_STEPS = 5
 TIMEOUT_S = 300.0
@@ -61,7 +59,7 @@ def launch(job: Job, launcher: str, script: Path) -> None:
         options = ["--standalone", "--local-addr=127.0.0.1", "--nproc-per-node=2", "--max-restarts=1000"]
         command = [sys.executable, "-m", "torch.distributed.run", *options, str(script)]
     environment = {"BENCHMARK_FOLDER": str(job.folder), "BENCHMARK_SAVE_EVERY": str(SAVE_EVERY), "HF_HUB_OFFLINE": "1"}
-    paths = [str(script.parent / "site-packages"), LIBRARIES.get(script.stem, ""), os.environ.get("PYTHONPATH", "")]
+    paths = [str(script.parent / "site-packages"), os.environ.get("PYTHONPATH", "")]
     environment["PYTHONPATH"] = os.pathsep.join(filter(None, paths))
     # With torchrun's shared store, restarted gloo ranks read the addresses of their dead predecessors.
     job.essential.append(job.start(command, TORCH_DISABLE_SHARE_RDZV_TCP_STORE="1", **environment))

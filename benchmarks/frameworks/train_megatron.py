@@ -1,4 +1,4 @@
-"""A tiny GPT under Megatron Bridge's `pretrain()`, data parallel. See requirements-bridge.txt for Bridge."""
+"""A tiny GPT under Megatron Bridge's `pretrain()`, data parallel. It needs the Python of build/cuda."""
 
 import bridge_for_cpu  # noqa: F401
 import steps
