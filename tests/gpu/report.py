@@ -1,6 +1,6 @@
 """The report of a run with `--real-gpus`: the machine, and the results by area.
 
-Each outcome is also appended to a file at once, so that a run that is cut off still tells what has passed.
+Each outcome is also appended to a file at once, so that a run that is cut off still shows what has passed.
 """
 
 import textwrap
