@@ -317,12 +317,27 @@ def test_the_section_is_found_anywhere_and_the_command_line_overrides_it(folder,
     assert [note.split("'")[1] for note in found.notes] == ["log_level", "simulated_fault"]
 
 
-@pytest.mark.slow
-def test_the_file_that_ft_launcher_writes_is_accepted():
-    with warnings.catch_warnings():
-        warnings.simplefilter("ignore")
-        config = pytest.importorskip("nvidia_resiliency_ext.fault_tolerance.config")
-    config.FaultToleranceConfig().to_yaml_file("ft.yaml")
+WRITTEN_BY_FT_LAUNCHER = """\
+fault_tolerance:
+  enable_nic_monitor: true
+  initial_rank_heartbeat_timeout: 3600.0
+  link_down_path_template: null
+  log_level: 20
+  node_health_check_interval: 5.0
+  pci_topo_file: null
+  rank_heartbeat_timeout: 2700.0
+  rank_out_of_section_timeout: null
+  rank_section_timeouts: {}
+  rank_termination_signal: SIGKILL
+  restart_check_interval: 60.0
+  safety_factor: 5.0
+  workload_check_interval: 5.0
+"""
+"""From `FaultToleranceConfig().to_yaml_file` of nvidia-resiliency-ext 0.4.1. Version 0.7 writes no such file."""
+
+
+def test_the_file_that_ft_launcher_writes_is_accepted(folder):
+    (folder / "ft.yaml").write_text(WRITTEN_BY_FT_LAUNCHER)
     assert Line("--ft-cfg-path ft.yaml t.py").settings.rank_heartbeat_timeout == 2700
 
 

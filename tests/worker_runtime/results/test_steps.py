@@ -18,6 +18,7 @@ from perdure.worker_runtime.results.determinism import Determinism
 from perdure.worker_runtime.results.rerun_inputs import Batches, CannotReplay
 from perdure.worker_runtime.results.steps import ResultRejected
 
+from ..real_megatron import import_megatron
 from .checked_trainer import Trainer, same
 
 NAN = float("nan")
@@ -179,7 +180,7 @@ def test_a_check_takes_one_number_inside_a_step() -> None:
 
 def test_megatron_rng_states_are_restored() -> None:
     """Uses the real Megatron, if installed, which stores the states as tensors, or as generators for CUDA graphs."""
-    tracker = pytest.importorskip("megatron.core.tensor_parallel.random").get_cuda_rng_tracker()
+    tracker = import_megatron("megatron.core.tensor_parallel.random").get_cuda_rng_tracker()
     tracker.set_states({"kept": torch.Generator().get_state(), "drawn from": torch.Generator()})
     drawn: list[float] = []
     for _ in Trainer(Determinism()).steps.replay(1, iter(()), ()):

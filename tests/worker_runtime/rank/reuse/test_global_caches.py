@@ -22,6 +22,7 @@ from perdure.worker_runtime.shared.environment_rules import numbers
 from ....suites import in_release
 from ....warm import run_warm
 from ...harness import Rank, trainer, trainers
+from ...real_megatron import import_megatron
 
 with warnings.catch_warnings():
     warnings.simplefilter("ignore")  # torch warns about other packages on import
@@ -365,7 +366,7 @@ def test_accelerate_is_reset() -> None:
 
 def test_megatron_is_reset() -> None:
     """With the real package, where it is installed."""
-    parallel = pytest.importorskip("megatron.core.parallel_state")
+    parallel = import_megatron("megatron.core.parallel_state")
     parallel.set_tensor_model_parallel_rank(3)
     GlobalCaches(_fail).forget()
     assert parallel._MPU_TENSOR_MODEL_PARALLEL_RANK is None

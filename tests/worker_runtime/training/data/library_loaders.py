@@ -36,6 +36,7 @@ SAMPLES = 16
 EPOCHS = 3
 RESUMES = (3, 6, 8, 12, 18)
 """After these events: twice within an epoch, after its last batch, within the next epoch, and between two epochs."""
+multiprocessing.set_start_method("fork", force=True)  # only forks share the counts below
 LOADS = multiprocessing.Array("i", SAMPLES)
 
 
