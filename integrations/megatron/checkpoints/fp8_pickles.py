@@ -31,8 +31,8 @@ STORAGE_LOADERS = {("torch.storage", "_load_from_bytes"), ("megatron.core.safe_g
 """torch's function unpickles its argument without limits. Megatron puts its own in that place."""
 STORAGE_MAGIC = pickle.dumps(0x1950A86A20F9469CFC6C, protocol=2)
 """Begins their argument, which has the format of `torch.save` from before its zip files."""
-STORAGE_PICKLES = 4
-"""The pickles between that and the raw bytes: the format's version, the system, the storage, and a list of its key."""
+_STORAGE = object()
+"""Stands for a storage during the check."""
 
 
 @contextmanager
@@ -63,7 +63,7 @@ def _should_load(original: Callable[..., bool], data: bytes, *args: Any, **kwarg
 def _is_only_data(data: bytes) -> bool:
     try:
         _DataUnpickler(io.BytesIO(data)).load()
-    except pickle.UnpicklingError:
+    except (pickle.UnpicklingError, EOFError):
         return False
     return True
 
@@ -84,13 +84,16 @@ def _is_class_of_recipes(name: str) -> bool:
     return isinstance(found, type) and found.__module__ == RECIPES
 
 
-def _check_storage(data: bytes) -> None:
+def _check_storage(data: bytes) -> object:
     """Raise UnpicklingError if loading this storage could run code. From torch 2.16 on, `weights_only` refuses all."""
     file = io.BytesIO(data)
     if file.read(len(STORAGE_MAGIC)) != STORAGE_MAGIC:
         raise pickle.UnpicklingError("a storage has an unknown format")
-    for _ in range(STORAGE_PICKLES):
-        _StorageUnpickler(file).load()
+    _version, _system, loaded, _keys = (_StorageUnpickler(file).load() for _ in range(4))
+    # The real load would return any other value too, such as a name or a pickle that this check has never seen.
+    if loaded is not _STORAGE:
+        raise pickle.UnpicklingError("a storage holds another kind of value")
+    return _STORAGE
 
 
 class _StorageUnpickler(pickle.Unpickler):
@@ -101,6 +104,7 @@ class _StorageUnpickler(pickle.Unpickler):
             return name
         raise pickle.UnpicklingError(f"{module}.{name} is no part of a storage")
 
-    def persistent_load(self, pid: Any) -> None:
+    def persistent_load(self, pid: Any) -> object:
         if pid[0] != "storage":
             raise pickle.UnpicklingError("a storage refers to another kind of object")
+        return _STORAGE

@@ -104,6 +104,19 @@ def test_code_is_refused_in_each_pickle_of_a_storage(accepts, tmp_path, position
     assert not (tmp_path / "ran").exists()
 
 
+@pytest.mark.parametrize("value", ["__setstate__", None])
+def test_a_storage_that_holds_another_value_or_is_cut_off_is_refused(accepts, value):
+    _, (data,) = torch.ones(3).untyped_storage().__reduce__()
+    file = io.BytesIO(data)
+    for _ in range(3):
+        list(pickletools.genops(file))
+    header = data[: file.tell()]
+    other = header + pickle.dumps(value, protocol=2) + pickle.dumps([], protocol=2)
+    with accepting_delayed_scaling():
+        assert not accepts(pickle.dumps(Reduced([torch.storage._load_from_bytes, other])))
+        assert not accepts(pickle.dumps(Reduced([torch.storage._load_from_bytes, header])))
+
+
 @pytest.mark.parametrize(("value", "is_accepted"), [("0", False), ("1", True)])
 def test_the_users_value_holds(accepts, monkeypatch, value, is_accepted):
     monkeypatch.setenv(ALLOW_PICKLES, value)
