@@ -168,7 +168,7 @@ def check_versions(stack: Stack) -> list[Violation]:
     for name, text, least in (("torch", stack.torch, MIN_TORCH), ("NCCL", stack.nccl, MIN_NCCL)):
         if text is not None and numbers(text) < least:
             wanted = ".".join(map(str, least))
-            rule = f"{name} must be {wanted} or newer: perdure cannot abort the communicators of older versions"
+            rule = f"{name} must be {wanted} or newer: perdure does not support older versions"
             found.append(Violation((), rule, f"install {name} {wanted} or newer", f"{name} {text}"))
     return found
 
