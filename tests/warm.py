@@ -66,6 +66,8 @@ READ_LATER = ("TORCH_NCCL_", "TORCH_FR_")
 """Prefixes of variables that torch reads only when it creates a process group."""
 READ_BY_ALLOCATOR = {("PYTORCH_CUDA_ALLOC_CONF", "expandable_segments:True")}
 """The self-test gives its agents this setting, which torch reads only when it initialises CUDA."""
+SET_BY_LIGHTNING = {("PYTORCH_NVML_BASED_CUDA_CHECK", "1")}
+"""A test that imports Lightning leaves this in pytest's environment. torch reads it at each query for GPUs."""
 QUIET_BENCHMARK = {("TORCH_CPP_LOG_LEVEL", "fatal")}
 """The benchmarks give their jobs this setting. Without its effect, torch only prints more."""
 OPTIONS = ("-P", "-u", "-W", "ignore")
@@ -131,7 +133,7 @@ class WarmPopen(Popen):
         if self.imports is not WITH_TORCH:
             return True
         differences = _at_import(env).items() ^ _at_import(_first_environ).items()
-        return differences <= READ_BY_ALLOCATOR | QUIET_BENCHMARK
+        return differences <= READ_BY_ALLOCATOR | SET_BY_LIGHTNING | QUIET_BENCHMARK
 
     def template(self, env: Mapping[str, str]) -> socket.socket:
         return _start_template(self.imports, self.python)
