@@ -17,7 +17,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import nullcontext
 from dataclasses import replace
 from functools import partial
-from typing import Any, NamedTuple, cast
+from typing import Any, Generic, NamedTuple, TypeVar, cast
 
 from ....checkpoint_io.random_state import Streams
 from ....checkpoint_io.state.objects.nodes import HasWorkers
@@ -28,6 +28,9 @@ from .positions import Position, encoded
 from .prefetching import PrefetchWatch, ReadingHabits
 from .replay import END
 from .resizing import note_other_batches
+
+T = TypeVar("T")
+"""No type parameter, because the checkpoint of an object that holds an `_EpochIterator` has this name in a pickle."""
 
 
 class _Operation(NamedTuple):
@@ -41,7 +44,7 @@ class _Operation(NamedTuple):
 _OF_EPOCH = ("_reader", "epoch", "position", "running", "_operations", "_refetch", "_peeked")
 
 
-class _EpochIterator[T](Iterator[T]):
+class _EpochIterator(Iterator[T]):
     """Unlike a generator, this continues after an exception, as a DataLoader's iterator does.
 
     Attributes:
@@ -79,7 +82,7 @@ class _EpochIterator[T](Iterator[T]):
 _Reference = Callable[[], _EpochIterator[Any] | None]
 
 
-class ResumableLoader[T](HasWorkers):
+class ResumableLoader(HasWorkers, Generic[T]):  # noqa: UP046
     """Wraps a data loader, so that a restore continues with the next batch of the interrupted epoch.
 
     The order of the samples, and the random numbers that the dataset and the workers draw, are those of an undisturbed
@@ -346,7 +349,7 @@ class ResumableLoader[T](HasWorkers):
         return result
 
 
-class _LoaderWithNext[T](ResumableLoader[T]):
+class _LoaderWithNext(ResumableLoader[T]):
     """Wraps a loader on which the script calls `next`. No other wrapper may look like an iterator."""
 
     _batches: Iterator[T] | None = None
@@ -403,7 +406,7 @@ class IteratorControl:
         self._loader._watch = _UnwatchedHabits(is_declared=True)
 
 
-class FrameworkLoader[T](ResumableLoader[T]):
+class FrameworkLoader(ResumableLoader[T]):
     """The loader of an adapter, which knows how far its framework reads ahead."""
 
     def __init__(self, loader: Iterable[T], *, lookahead: int = 0, is_undivided: bool = False) -> None:
@@ -420,7 +423,7 @@ class _UnwatchedHabits(PrefetchWatch):
         return False
 
 
-class EpochsLoader[T](ResumableLoader[T]):
+class EpochsLoader(ResumableLoader[T]):
     """A loader that does not guess whether a trainer inspects batches or reads ahead, because a loop handles that."""
 
     def __init__(self, loader: Iterable[T]) -> None:
