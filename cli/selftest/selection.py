@@ -19,12 +19,16 @@ def select(patterns: Sequence[str]) -> list[SelftestCase]:
     return [case for case in CASES if any(fnmatchcase(case.name, pattern) for pattern in patterns)]
 
 
-def skip_reason(case: SelftestCase, patterns: Sequence[str], backend: str, nodes: int, ranks: int) -> str:
+def skip_reason(
+    case: SelftestCase, patterns: Sequence[str], backend: str, nodes: int, ranks: int, *, shares_gpu: bool = False
+) -> str:
     """Return why the self-test must skip `case`, or an empty string if it is to run."""
     if case.needs_gpu and backend != "nccl":
         return "needs GPUs and NCCL"
     if case.fault == "node-loss" and nodes < 2:
         return "needs two nodes or more"
+    if case.scenario == "devices" and shares_gpu:
+        return "needs a GPU for each rank"
     if ranks < 2 and not case.is_default_job:
         return "needs two ranks or more"
     return "" if case.name in patterns else case.optional

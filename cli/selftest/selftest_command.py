@@ -129,7 +129,10 @@ def _place_and_backend(args: argparse.Namespace) -> tuple[NodePlace, str]:
     # Under WSL there are GPUs that cannot be counted from here.
     if backend == "nccl" and nproc > gpus and (gpus or not observe(os.environ).cuda):
         text = f"{found.node} has {counted(gpus, 'GPU')} for {counted(nproc, 'rank')}, and NCCL needs one for each"
-        raise UsageError(f"{text}: lower --nproc, request more GPUs, or pass --backend gloo")
+        fix = "lower --nproc, request more GPUs, or pass --backend gloo"
+        if nodes == 1 and gpus == 1:
+            fix = "leave out --nproc, so that two ranks share the GPU, or pass --backend gloo"
+        raise UsageError(f"{text}: {fix}")
     return NodePlace(found.agent, index, nodes, nproc), backend
 
 
@@ -142,7 +145,10 @@ def _check(args: argparse.Namespace, place: NodePlace, backend: str, cases: Sequ
     if not MIN_TIMEOUT_S <= args.timeout <= MAX_TIMEOUT_S:
         raise UsageError(f"--timeout {args.timeout:g}: give between {MIN_TIMEOUT_S:g} and {MAX_TIMEOUT_S:g} seconds")
     world_size = place.nproc * place.nodes
-    reasons = [skip_reason(case, args.cases.split(","), backend, place.nodes, world_size) for case in cases]
+    patterns = args.cases.split(",")
+    reasons = [
+        skip_reason(case, patterns, backend, place.nodes, world_size, shares_gpu=place.shares_gpu) for case in cases
+    ]
     if all(reasons):
         raise UsageError(f"--cases {args.cases}: none of them can run here ({reasons[0]}); select others")
     if place.index == 0 and (args.report.is_dir() or not os.access(args.report.parent, os.W_OK)):
@@ -229,8 +235,10 @@ def _run_cases(args: argparse.Namespace, cases: Sequence[SelftestCase], leader: 
 
     try:
         leader.gather()
+        patterns = args.cases.split(",")
         for case in cases:
-            if reason := skip_reason(case, args.cases.split(","), backend, len(leader.nodes), leader.world_size):
+            nodes = len(leader.nodes)
+            if reason := skip_reason(case, patterns, backend, nodes, leader.world_size, shares_gpu=leader.shares_gpu):
                 results[case.name] = CaseResult(case.name, "skip", reason)
         pending = [case for case in cases if case.name not in results]
         size = f"{counted(leader.world_size, 'rank')} on {counted(len(leader.nodes), 'node')}"

@@ -1,7 +1,7 @@
 """bin/test --gpus: runs the GPU tests and the GPU benchmark on this machine. One GPU is enough.
 
-The parts run in the order of their importance, and each takes under eight minutes on 16 cores. Each appends its results
-to PART.txt in the directory of results as it goes. Other arguments go to pytest, and leave out the benchmark
+The parts run in the order of their importance, and each is sized for eight minutes on 16 cores. Each appends its
+results to PART.txt in the directory of results as it goes. Other arguments go to pytest, and leave out the benchmark
 unless --parts names it.
 
 The Python and torch are those of the environment PERDURE_VENV, or else those of `python3` if that has a CUDA build of
@@ -9,8 +9,10 @@ torch. Otherwise the command installs build/cuda.
 """
 
 import argparse
+import contextlib
 import ctypes
 import os
+import shlex
 import shutil
 import subprocess
 import sys
@@ -23,6 +25,9 @@ from environment import CHECKOUT, PYTHON
 
 BYTES_PER_WORKER = 10 << 30
 """The host memory for a test with two jobs of Bridge."""
+CLEAN_UP_S = 60
+NO_TESTS = 5
+"""pytest's exit code if further arguments select no test of a part."""
 LOGS = ("*.output", "perdure.log", "perdure.jsonl", "events.jsonl", "*.log", "perdure-selftest.json")
 
 
@@ -34,12 +39,15 @@ class Tests(NamedTuple):
     options: tuple[str, ...] = ()
 
 
+BRIDGE_MEMORY = "tests/integrations/megatron/test_bridge_gpu_memory.py"
+SELFTEST = "tests/gpu/test_rehearse_and_selftest.py"
 TESTS = {
     "jobs": Tests(
         "tests/gpu/whole_jobs", "test_model_parallelism and tp or test_a_compiled_model", ("--suite=release",)
     ),
     "rules": Tests("tests/stubcuda", "test_two_ranks_can_share_a_gpu"),
-    "tests": Tests("tests/gpu tests/integrations/megatron/test_bridge_gpu_memory.py", "test_errors_of_cuda_and_nccl"),
+    "tests": Tests(f"tests/gpu {BRIDGE_MEMORY}", "test_errors_of_cuda_and_nccl", (f"--ignore={SELFTEST}",)),
+    "selftest": Tests(SELFTEST, "test_two_ranks_of_the_selftest"),
 }
 BENCHMARKS = ("bridge", "experts", "loop")
 """The parts of benchmarks/gpu.py."""
@@ -86,6 +94,8 @@ def find_python(*, may_download):
     """Return the Python whose torch the tests use."""
     if given := os.environ.get("PERDURE_VENV"):
         python = os.path.abspath(f"{given}/bin/python")
+        if not os.path.exists(python):
+            sys.exit(f"test: ERROR: PERDURE_VENV={given} is no Python environment, because {python} does not exist")
         if not environment.has_cuda_torch(python):
             sys.exit(f"test: ERROR: PERDURE_VENV={given} needs Python 3.12 or newer and a CUDA build of torch")
         return python
@@ -114,6 +124,18 @@ def count_workers():
     return max(min(len(os.sched_getaffinity(0)) * 3 // 4, memory // BYTES_PER_WORKER), 1)
 
 
+def run(command):
+    """Return the command's exit code. It gets a Ctrl-C too, and then has some time to end its jobs."""
+    process = subprocess.Popen(command, cwd=CHECKOUT, env=variables())
+    try:
+        return process.wait()
+    except KeyboardInterrupt:
+        with contextlib.suppress(subprocess.TimeoutExpired):
+            process.wait(CLEAN_UP_S)
+        process.kill()
+        raise
+
+
 def run_tests(name, args, further):
     part = TESTS[name]
     command = [PYTHON, "-m", "pytest", "-p", "xdist.plugin", "-p", "pytest_timeout", "-q", "-rN", "--tb=short"]
@@ -123,9 +145,7 @@ def run_tests(name, args, further):
         command += ["-k", part.smallest, "--strict-skips"]
     with tempfile.TemporaryDirectory(prefix="gpus-") as scratch:
         try:
-            return subprocess.run(
-                [*command, f"--basetemp={scratch}", *further], cwd=CHECKOUT, env=variables()
-            ).returncode
+            return run([*command, f"--basetemp={scratch}", *further])
         finally:
             keep_logs(Path(scratch), args.results / name)
 
@@ -142,7 +162,18 @@ def run_benchmark(name, args):
     command = [PYTHON, CHECKOUT / "benchmarks" / "gpu.py", name, f"--results={args.results}"]
     if args.smallest:
         command.append("--smallest")
-    return subprocess.run(command, env=variables()).returncode
+    return run(command)
+
+
+def run_part(name, args, further):
+    print(f"test: part {name}", flush=True)
+    results = args.results / f"{name}.txt"
+    results.unlink(missing_ok=True)
+    shutil.rmtree(args.results / name, ignore_errors=True)
+    code = run_tests(name, args, further) if name in TESTS else run_benchmark(name, args)
+    with results.open("a") as file:
+        print(f"The part has ended with code {code}.", file=file)
+    return code
 
 
 def main():
@@ -150,24 +181,23 @@ def main():
     if args.download_wheels:
         environment.download_wheels(sys.executable, args.download_wheels, environment.pins())
         return
-    if args.wheels and not args.wheels.is_dir():
-        sys.exit(f"test: ERROR: --wheels {args.wheels} is no directory. Fill one with --download-wheels")
+    if args.wheels and not any(args.wheels.glob("*.whl")):
+        sys.exit(f"test: ERROR: --wheels {args.wheels} is no directory with wheels. Fill one with --download-wheels")
     require_gpu()
     environment.create(find_python(may_download=args.wheels is None), args.wheels and args.wheels.resolve())
     args.results = args.results.resolve()
     args.results.mkdir(parents=True, exist_ok=True)
-    failed = []
-    for name in args.parts or (TESTS if further else PARTS):
-        print(f"test: part {name}", flush=True)
-        (args.results / f"{name}.txt").unlink(missing_ok=True)
-        shutil.rmtree(args.results / name, ignore_errors=True)
-        code = run_tests(name, args, further) if name in TESTS else run_benchmark(name, args)
-        if code:
-            failed.append(name)
+    codes = {name: run_part(name, args, further) for name in args.parts or (TESTS if further else PARTS)}
     print(f"test: the results and the jobs' logs are in {args.results}")
-    if failed:
+    if failed := [name for name, code in codes.items() if code not in (0, NO_TESTS)]:
         sys.exit(f"test: ERROR: these parts have failed: {', '.join(failed)}")
+    if 0 not in codes.values():
+        sys.exit(f"test: ERROR: {shlex.join(further)} selects no test")
 
 
 if __name__ == "__main__":
-    main()
+    try:
+        main()
+    except KeyboardInterrupt:
+        print("test: interrupted", file=sys.stderr)
+        sys.exit(130)

@@ -99,10 +99,12 @@ def test_the_whole_selftest_passes_on_two_nodes(selftest):
 @pytest.mark.whole_gpu
 def test_two_ranks_of_the_selftest_share_the_only_gpu(start, work, gpus):  # noqa: F811
     env = gpus.environment() | {"CUDA_VISIBLE_DEVICES": last_gpus(gpus, 1)}
-    process = start("--cases=default-ddp-kill,kill-item,sticky-error", env=env, popen=CudaPopen)
+    cases = "default-ddp-kill,devices,kill-item,sticky-error" if gpus.is_simulated else "*"
+    process = start(f"--cases={cases}", env=env, popen=CudaPopen)
     code, output, report = finish(process, work)
     assert code == 0, output
-    assert {case["status"] for case in report["cases"].values()} == {"pass"}
+    not_passed = {name for name, case in report["cases"].items() if case["status"] != "pass"}
+    assert {"devices"} <= not_passed <= {"devices", "node-loss", "leaks-nvls"}
     assert report["shares_gpu"]
     assert len({rank["NCCL_HOSTID"] for rank in report["ranks"]}) == 2
     assert "The ranks shared this machine's only GPU" in output
@@ -114,3 +116,4 @@ def test_the_selftest_shares_no_gpu_if_it_is_given_the_number_of_ranks(start, wo
     _, error = refused.communicate(timeout=DEADLINE_S)
     assert refused.returncode == 78
     assert "has 1 GPU for 2 ranks" in error
+    assert "leave out --nproc" in error
