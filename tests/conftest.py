@@ -175,11 +175,11 @@ def add_implied_markers(item: pytest.Item) -> None:
     for fixture in set(item.fixturenames) - set(parameters):
         for marker in OF_FIXTURE.get(fixture, ()):
             item.add_marker(marker)
-    if item.get_closest_marker("whole_gpu") and item.config.getoption("--real-gpus"):
-        item.add_marker(ALONE)
 
 
 def assign_worker_group(item: pytest.Item) -> None:
+    if item.get_closest_marker("whole_gpu") and item.config.getoption("--real-gpus"):
+        item.add_marker(ALONE)
     if runs_alone(item):
         item.add_marker(pytest.mark.xdist_group(ALONE))
         return

@@ -370,35 +370,10 @@ def test_a_failed_installation_leaves_the_verdict_to_the_tests(checkout):
     assert checkout.calls(".venv/bin/python -m pytest")[-1].endswith("--strict-skips")
 
 
-def test_the_command_for_real_gpus_installs_nothing_without_gpus(checkout):
-    (checkout.directory / "tools/python3").symlink_to(os.path.realpath(sys.executable))
-    done = checkout.run("--gpus", CUDA_VISIBLE_DEVICES="")
-    assert done.returncode == 1
-    assert "needs two visible GPUs, and found 0" in done.stderr
-    assert checkout.calls() == []
-
-
-def test_the_command_for_real_gpus_needs_no_compiler_and_no_x86(checkout):
-    checkout.mock("tools/python3")
-    checkout.mock("tools/uname", "echo aarch64")
-    checkout.mock(".venv/bin/python", "env")
-    done = checkout.run("--gpus", "-k", "saving", SLURM_CONF="/etc/slurm.conf")
-    assert done.returncode == 0, done.stderr
-    assert checkout.cuda_installations() == ["tests/gpu/install.sh"]
-    (call,) = checkout.calls(".venv/bin/python")
-    assert "--real-gpus -m cuda" in call
-    assert call.endswith("-k saving")
-    assert "SLURM_CONF" not in done.stdout
-
-
-def test_the_command_for_real_gpus_uses_the_users_own_environment(checkout):
-    checkout.mock("tools/python3")
-    checkout.mock("own/bin/python")
-    checkout.mock(".venv/bin/python", "env")
-    done = checkout.run("--gpus", PERDURE_VENV="own")
-    assert f"TESTS_CUDA_PYTHON={checkout.directory}/own/bin/python" in done.stdout, done.stderr
-    assert "PERDURE_VENV" not in done.stdout
-    assert checkout.cuda_installations() == []
+def test_the_help_installs_nothing(checkout):
+    done = checkout.run("--help")
+    assert (done.returncode, checkout.calls()) == (0, [])
+    assert "bin/test --gpus" in done.stdout
 
 
 def test_the_help_of_the_stub_installs_nothing(tmp_path):

@@ -40,7 +40,8 @@ record("start")
 torch.manual_seed(0)
 model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(4, 1))
 optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
-loader = torch.utils.data.DataLoader(Batches(dist.get_rank()), batch_size=None, num_workers=1)
+batches = Batches(dist.get_rank())
+loader = torch.utils.data.DataLoader(batches, batch_size=None, num_workers=1, multiprocessing_context="fork")
 if mistake == "typo-in-setup":
     model.trian()
 

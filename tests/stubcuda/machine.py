@@ -89,11 +89,12 @@ class StubMachine:
 
     def environment(self, *paths):
         """Return the variables that put a process and its children on this machine. PYTHONPATH also gets `paths`."""
+        inherited = filter(None, [os.environ.get("PYTHONPATH")])
         return {
             # A process must start with these. The stub reads the others when CUDA is first used.
             "LD_PRELOAD": str(self.built / "libstubcuda.so"),
             "LD_LIBRARY_PATH": str(self.built),
-            "PYTHONPATH": os.pathsep.join(map(str, [HERE / "site", *paths])),
+            "PYTHONPATH": os.pathsep.join(map(str, [HERE / "site", *paths, *inherited])),
             "TORCH_DISABLE_NATIVE_JIT": "1",
             "USE_PYTORCH_KERNEL_CACHE": "0",
         } | {

@@ -6,7 +6,7 @@ import torch
 import perdure
 
 
-@torch.jit.script
+@torch.jit._script.script  # torch 2.16 has no public name for it
 def gated(inputs, condition):
     total = inputs + condition
     return torch.tanh(total[:, :32]) * torch.sigmoid(total[:, 32:])
