@@ -27,10 +27,11 @@ from .torch_reader import torch_reader
 class TorchReads:
     """The reads from one checkpoint. It has the methods of torch's `LoadPlanner` that `read_data` calls."""
 
-    def __init__(self, saved: dict[str, Any]) -> None:
+    def __init__(self, saved: dict[str, Any], *, map_location: str | None = None) -> None:
         self.items: list[planner.ReadItem] = []
         self.values: dict[str, Any] = {}
         self._saved = saved
+        self._map_location = map_location
         self._needs: dict[int, RequiredTensor] = {}
         """The piece that each read item fills, by the item's `id`."""
 
@@ -59,7 +60,7 @@ class TorchReads:
         return None
 
     def load_bytes(self, item: planner.ReadItem, data: io.BytesIO) -> None:
-        self.values[item.dest_index.fqn] = torch.load(data, weights_only=False)
+        self.values[item.dest_index.fqn] = torch.load(data, self._map_location, weights_only=False)
 
     def resolve_tensor(self, item: planner.ReadItem) -> torch.Tensor:
         return torch.empty(item.lengths, dtype=self._saved[item.dest_index.fqn].properties.dtype)
@@ -94,22 +95,32 @@ def load_sharded(directory: Location, state: ShardedState, *, partial: bool) -> 
         )
     if problems := [*filter(None, problems), *(f"{name!r} is in the state, and was not saved" for name in unsaved)]:
         raise MismatchReasons(problems)
-    common_file: Location | None = directory / COMMON
-    if any(name.startswith(COMMON_ENTRY) for name in saved):  # such a file is left from an overwritten checkpoint
-        common_file = None
-    _load_common(common_file, state.rest, partial=partial)
+    reader.set_up_storage_reader(described, is_coordinator=True)
+    _load_common(_read_common(directory, reader, saved) if state.rest else {}, state.rest, partial=partial)
     for name in padded.intersection(needs):
         if keys[name] in saved:
             targets[name].zero_()
-    reader.set_up_storage_reader(described, is_coordinator=True)
     reader.read_data(planner.LoadPlan(reads.items), reads).wait()
     state.deliver(reads.values)
 
 
-def _load_common(file: Location | None, rest: dict[str, Any], *, partial: bool) -> None:
-    """Fill the entries that are not sharded."""
-    data = io.BytesIO(file.read_bytes()) if rest and file is not None and file.exists() else None
-    common = flatten({} if data is None else torch.load(data, map_location="cpu", weights_only=False))
+def _read_common(directory: Location, reader: Any, saved: dict[str, Any]) -> dict[str, Any]:
+    """Return the checkpoint's entries that are not sharded. Older versions of Megatron have a file for them."""
+    # If there is an entry, such a file is left from an overwritten checkpoint.
+    if name := next((name for name in saved if name.startswith(COMMON_ENTRY)), None):
+        reads = TorchReads(saved, map_location="cpu")
+        reads.add_value(name)
+        reader.read_data(planner.LoadPlan(reads.items), reads).wait()
+        return reads.values[name][0]
+    file = directory / COMMON
+    if not file.exists():
+        return {}
+    return torch.load(io.BytesIO(file.read_bytes()), map_location="cpu", weights_only=False)
+
+
+def _load_common(entries: dict[str, Any], rest: dict[str, Any], *, partial: bool) -> None:
+    """Fill `rest` from the saved `entries` that are not sharded."""
+    common = flatten(entries)
     is_saved = {prefix for name in common.paths for prefix in prefixes(name)}.__contains__
     saved = SavedState(describe(common), same_world=True, saved_by_any=is_saved, saved_by_all=is_saved)
     target = Target(rest, saved, partial=partial, keep_objects=True)

@@ -153,4 +153,4 @@ def test_hugging_face_with_ddp(launch, tmp_path):
 @pytest.mark.release
 @pytest.mark.xdist_group("bridge")
 def test_megatron_core_with_tensor_parallelism(launch, gpus, tmp_path):
-    assert len(weights_despite_faults(launch, tmp_path, MEGATRON, environment(gpus, old=True), popen=BridgePopen)) == 2
+    assert len(weights_despite_faults(launch, tmp_path, MEGATRON, environment(gpus), popen=BridgePopen)) == 2

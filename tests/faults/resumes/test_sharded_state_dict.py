@@ -18,14 +18,8 @@ from megatron.core.models.gpt.gpt_layer_specs import get_gpt_layer_local_spec
 from megatron.core.optimizer import OptimizerConfig, get_megatron_optimizer
 from megatron.core.transformer import TransformerConfig
 from perdure import checkpoint_io
-from trainer_kit import own_multiprocessing_directory
-
-from megatron.core.dist_checkpointing.strategies import filesystem_async
 
 HERE = os.environ["HERE"]
-own_multiprocessing_directory()  # the manager below is terminated if it takes more than a second to exit
-# Megatron's writer would spawn a process that imports this script again.
-filesystem_async._get_write_results_queue = lambda: torch.multiprocessing.get_context("fork").Manager().Queue()
 
 class Training:
     '''A GPT with gated layers, whose weights are saved through factories.'''
@@ -167,7 +161,7 @@ for name in ("theirs", "ours"):
 @pytest.mark.xdist_group("bridge")
 def test_layouts_and_both_directions(launch, gpus, tmp_path):
     slow = {"soft_timeout": 300, "hard_timeout": 350, "barrier_timeout": 400}
-    env = environment(gpus, old=True) | {"HERE": str(tmp_path)}
+    env = environment(gpus) | {"HERE": str(tmp_path)}
     job = launch(TRAINER, nproc=2, env=env, popen=BridgePopen, save=tmp_path / "ours", max_iterations=2, **slow)
     assert job.wait_end(400) == 0
     assert [each.more["differ"] for each in job.events("layout")] == [[]] * 8
