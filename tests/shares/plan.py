@@ -9,8 +9,11 @@ from typing import NamedTuple
 
 from ..cpu_sharing import ALONE
 
-SHARES = 4
-"""Chosen so that `.ci/run` takes 40 minutes on two cores, with the installation. `bin/test --plan` has the times."""
+SHARES = 8
+"""Chosen so that the tests of `.ci/run` take 40 minutes on two cores, with tests/gpu/rehearse.sh.
+
+`bin/test --plan` has the times.
+"""
 
 CHANGED_LIMIT_S = 300
 """The estimated time that changed test files may add to a run."""
