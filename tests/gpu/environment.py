@@ -46,8 +46,8 @@ def describe(python):
 
 
 def pins():
-    """Return the lines of requirements.txt that the environment may add, by the names of their packages."""
-    files = [Path(__file__).with_name(name) for name in ("requirements.txt", "nvrx.txt")]
+    """Return the pins that the environment may add, by the names of their packages."""
+    files = [Path(__file__).with_name(name) for name in ("requirements.txt", "nvrx.txt", "ft_launcher.txt")]
     lines = [line for file in files for line in file.read_text().splitlines()]
     by_name = {canonical(line.partition("==")[0]): line for line in lines if "==" in line}
     return {name: line for name, line in by_name.items() if not OF_TORCH.fullmatch(name)}

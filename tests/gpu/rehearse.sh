@@ -9,8 +9,8 @@ scratch=$(mktemp -d)
 trap 'rm -rf "$scratch"' EXIT
 mkdir "$scratch/checkout"
 tar --create --exclude={./build,./.venv,./.git,__pycache__} . | tar --extract --directory="$scratch/checkout"
-# build/cuda has all other packages. pip needs this one to install the checkout.
-build/cuda/bin/python -m pip download -qq --dest="$scratch/wheels" setuptools
+# build/cuda has all other packages. pip needs setuptools to install the checkout.
+build/cuda/bin/python -m pip download -qq --no-deps --dest="$scratch/wheels" setuptools -r tests/gpu/ft_launcher.txt
 
 PERDURE_VENV=$PWD/build/cuda STUBCUDA_GPUS=1 unshare --net sh -c 'ip link set lo up && exec "$@"' - \
     tests/stubcuda/run "$scratch/checkout/bin/test" --gpus --smallest --wheels="$scratch/wheels" "$@"
