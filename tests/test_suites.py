@@ -254,7 +254,7 @@ class MockCheckout:
         self.mock("tools/uname", "echo x86_64")
         self.mock("tools/id", "echo 0")
         self.mock("tools/apt-get", "exit 100")
-        for name in ("bash", "sh", "env", "dirname", "nproc", "ln", "realpath", "cat", "grep"):
+        for name in ("bash", "sh", "env", "dirname", "sed", "nproc", "ln", "realpath", "cat", "grep"):
             (directory / "tools" / name).symlink_to(shutil.which(name))
         shutil.copy(ROOT / "bin/test", directory / "bin/test")
 
