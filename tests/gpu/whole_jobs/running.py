@@ -7,6 +7,7 @@ import json
 import os
 import signal
 import subprocess
+import tempfile
 from contextlib import ExitStack, closing
 from pathlib import Path
 
@@ -55,6 +56,8 @@ class Training:
         self._env = gpus.environment(*KITS, HERE / "site-packages")
         self._env |= {"HF_HUB_OFFLINE": "1", "GLOO_SOCKET_IFNAME": "lo", "OMP_NUM_THREADS": "1"}
         self._env["TORCHINDUCTOR_COMPILE_THREADS"] = "2"  # by default, each rank starts a process for each core
+        if options.get("workers"):  # a killed process leaves the directory of its loader's sockets
+            self._env["TMPDIR"] = processes.enter_context(tempfile.TemporaryDirectory(ignore_cleanup_errors=True))
         self._plain_ranks = []
 
     def _command(self, script, options):
