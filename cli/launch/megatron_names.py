@@ -9,6 +9,7 @@ FUNCTIONS = frozenset(
     {
         "megatron.bridge.training.pretrain.pretrain",
         "megatron.bridge.training.finetune.finetune",
+        "megatron.training.api.pretrain",
         "megatron.training.pretrain",
         "megatron.training.training.pretrain",
     }
