@@ -1,9 +1,13 @@
 """Hashes samples of a batch, without ever reading a GPU. A batch may have any class, so each function may raise.
 
-Records store these hashes, and a later release compares them. So the result for a given batch must never change.
+The largest tensor is not enough, because it is often an attention mask that every batch has. But a batch may also hold
+a worker's ID or a time, which differ after a right resume. So only some values count as its samples.
+
+Records and Megatron's checkpoints store these hashes, and a later release compares them. So the result for a given
+batch must never change.
 """
 
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import fields, is_dataclass
 from itertools import islice
 from math import prod
@@ -11,52 +15,68 @@ from typing import Any, cast
 
 import numpy as np
 import torch
-from xxhash import xxh3_64_intdigest
+from xxhash import xxh3_64_digest, xxh3_64_intdigest
 
-from .records import ITEMS, Batch, TakenBatch
+from .records import ITEMS, Batch
 
 ELEMENTS = 256
 DEPTH = 4
+TOKEN_BYTES = 2**20
+"""Integers up to this size are hashed whole, because evenly spaced elements may all be padding."""
+EARLIEST_TIME = 2**30
+"""An integer of at least this size may be a Unix time."""
 
 
 def hash_batch(batch: object) -> Batch | None:
-    """Hash samples of a batch. Return None if it has no known values, or its largest tensor cannot be read."""
-    values = list(islice(_values_in(batch, DEPTH, _all_parts), ITEMS))
+    """Hash samples of a batch. Return None if it has no known values, or none of its samples can be read."""
+    values = sorted(islice(_values_in(batch, DEPTH), ELEMENTS), key=_size, reverse=True)
     if not values:
         return None
-    sizes = list(map(_size, values))
-    samples = list(map(_sample, values))
-    # All values of that size count, because the first may be an attention mask that every batch has.
-    largest = b"".join(sample for sample, size in zip(samples, sizes, strict=True) if size == max(sizes))
-    if not largest:
+    largest_size = _size(values[0])
+    data: list[bytes] = []
+    whole: list[bytes] = []
+    further: list[bytes] = []
+    is_readable = True
+    for place, value in enumerate(values):
+        is_data = _is_data(value, largest_size)
+        array = _array_of(value)
+        if place < ITEMS:
+            sample = _sample(value, array)
+            if not _is_double(value):
+                whole.append(sample)
+            if is_data:
+                data.append(sample)
+            if not sample and (is_data or not data):
+                is_readable = False
+        if array is None or not (is_data or _is_sequence(value, array)):
+            continue
+        if array.nbytes <= TOKEN_BYTES and "int" in str(value.dtype):
+            further.append(xxh3_64_digest(np.ascontiguousarray(array).data))
+        elif not is_data or place >= ITEMS:
+            further.append(_sample(value, array))
+    if not is_readable and not any(data) and not any(further):
         return None
-    if not any(sizes):
-        largest = b""
-    return Batch(xxh3_64_intdigest(largest), _hash_whole(values, samples))
+    return Batch(_hash(data) if data else None, _hash(whole), is_readable, _hash(further))
 
 
-def hash_taken(batch: object) -> TakenBatch | None:
-    """Hash samples of a batch of an external loader. Return None if it has no known values.
-
-    The largest tensor is not enough here, because it is often an attention mask that every batch has. So each tensor
-    with several numbers per sample counts as data too. One number per sample may be a worker's ID or a time.
-    """
-    found = islice(_values_in(batch, DEPTH, _public_parts), ELEMENTS)
-    values = sorted(found, key=_size, reverse=True)[:ITEMS]
-    if not values:
-        return None
-    samples = list(map(_sample, values))
-    data = [sample for sample, value in zip(samples, values, strict=True) if _is_data(value, _size(values[0]))]
-    whole = _hash_whole(values, samples)
-    if not data:
-        return TakenBatch(None, whole, is_readable=all(samples))
-    return TakenBatch(xxh3_64_intdigest(b",".join(data)), whole, is_readable=all(data))
+def _hash(samples: list[bytes]) -> int:
+    return xxh3_64_intdigest(b",".join(samples))
 
 
 def _is_data(value: Any, largest_size: int) -> bool:
-    if _size(value) <= 1:
+    """Whether `value` is one of the largest tensors, or has several numbers per sample."""
+    size = _size(value)
+    if size <= 1:
         return False
-    return _size(value) == largest_size or (prod(value.shape[1:]) > 1 and not _is_double(value))
+    return size == largest_size or (size > value.shape[0] and not _is_double(value))
+
+
+def _is_sequence(value: Any, array: Any) -> bool:
+    """Whether a smaller tensor holds tokens or labels. A worker's ID is the same for all samples, and a time is large."""
+    if _is_double(value):
+        return False
+    numbers = set(_elements(array).tolist())
+    return len(numbers) > 1 and (array.dtype != np.int64 or max(numbers) < EARLIEST_TIME)
 
 
 def _size(value: object) -> int:
@@ -64,44 +84,30 @@ def _size(value: object) -> int:
     return prod(getattr(value, "shape", [0]))
 
 
-def _hash_whole(values: list[Any], samples: list[bytes]) -> int:
-    # A timestamp needs double precision, which training data rarely has.
-    kept = [sample for sample, value in zip(samples, values, strict=True) if not _is_double(value)]
-    return xxh3_64_intdigest(b",".join(kept))
-
-
 def _is_double(value: object) -> bool:
+    """A time needs double precision, which training data rarely has."""
     return isinstance(value, float) or str(getattr(value, "dtype", "")).endswith("float64")
 
 
-def _values_in(batch: Any, depth: int, parts_of: Callable[[Any], Iterable[Any]]) -> Iterator[Any]:
+def _values_in(batch: Any, depth: int) -> Iterator[Any]:
     if issubclass(cast("type[object]", type(batch)), torch.Tensor | np.ndarray | int | float | str | bytes):
         if not getattr(batch, "is_nested", False):
             yield batch
     elif depth:
-        for part in parts_of(batch):
-            yield from _values_in(part, depth - 1, parts_of)
+        for part in _parts_of(batch):
+            yield from _values_in(part, depth - 1)
 
 
-def _all_parts(batch: Any) -> Iterable[Any]:
+def _parts_of(batch: Any) -> Iterable[Any]:
+    """Leaves out Energon's bookkeeping, such as `__restore_key__`."""
     kind = cast("type[object]", type(batch))
     if issubclass(kind, list | tuple):
         return batch[:ITEMS]
     if issubclass(kind, Mapping):
-        return (batch[key] for key in _keys_of(batch))
-    if is_dataclass(kind):
-        return getattr(batch, "__dict__", {}).values()
-    return ()
-
-
-def _public_parts(batch: Any) -> Iterable[Any]:
-    """Like `_all_parts`, with the slots of a dataclass, and without Energon's bookkeeping such as `__restore_key__`."""
-    kind = cast("type[object]", type(batch))
-    if issubclass(kind, Mapping):
         return (batch[key] for key in _keys_of(batch) if not str(key).startswith("__"))
     if is_dataclass(kind):
         return (getattr(batch, field.name, None) for field in fields(batch) if not field.name.startswith("__"))
-    return _all_parts(batch)
+    return ()
 
 
 def _keys_of(batch: Any) -> list[Any]:
@@ -109,17 +115,27 @@ def _keys_of(batch: Any) -> list[Any]:
     return sorted(islice(batch, ELEMENTS), key=str)
 
 
-def _sample(value: Any) -> bytes:
+def _sample(value: Any, array: Any) -> bytes:
     """Return some of a value's contents, or nothing if they cannot be read."""
     if isinstance(value, str | bytes):
         return ascii(value[:ELEMENTS]).encode()
     if isinstance(value, int | float):
         return str(value).encode()
-    array: Any = value
+    if array is None:
+        return b""
+    return str(array.shape).encode() + _elements(array).tobytes()
+
+
+def _elements(array: Any) -> Any:
+    return array.flat[:: array.size // ELEMENTS | 1]
+
+
+def _array_of(value: Any) -> Any:
+    """Return a view of a tensor's or an array's elements. None for other values, and for those that cannot be read."""
     if isinstance(value, torch.Tensor):
         if not value.is_cpu or value.layout != torch.strided or value.is_quantized or value.is_complex():
-            return b""
-        array = value.detach().view(getattr(torch, f"int{8 * value.element_size()}")).numpy()  # NumPy lacks bfloat16
-    if array.dtype.hasobject:
-        return b""
-    return str(array.shape).encode() + array.flat[:: array.size // ELEMENTS | 1].tobytes()
+            return None
+        return value.detach().view(getattr(torch, f"int{8 * value.element_size()}")).numpy()  # NumPy lacks bfloat16
+    if isinstance(value, int | float | str | bytes) or value.dtype.hasobject:
+        return None
+    return value

@@ -219,8 +219,6 @@ class RoundCheck:
         if not RESUME_CHECK.has_failed:
             self._recorder = Recorder(step + 1, self._note_update, self._store_first_loss)
             self._hooks.callback(self._recorder.close)
-            if self._entry is not None:
-                self._recorder.needs_loaded = any(record.batches for record in self._entry.steps)
 
     def _comparable(self, entry: Entry | None) -> Entry | None:
         """Leave out the steps that had other rates on purpose. Within an edition, new rates would be lost state."""
@@ -401,6 +399,15 @@ class RoundCheck:
         """Add no further step to the checkpoints so far. A later pass, as of a linear probe, would not be repeated."""
         self.is_after_training = True
         self._losses.end_training()
+        self._stop_following()
+
+    @_guarded
+    def note_skipped_step(self) -> None:
+        """Keep the next step from passing for the one that the trainer leaves out, now and after a later resume."""
+        self._entry = None
+        self._stop_following()
+
+    def _stop_following(self) -> None:
         self._store_followed()
         self._followed = []
         self._after_boundary = {}
@@ -622,8 +629,6 @@ class RoundCheck:
             report = replace(report, is_final=True)
         else:
             report = replace(report, step=draft.step, is_final=True, detail=result.detail)
-        if report.is_final and self._evidence.is_final:
-            recorder.needs_loaded = False
         self._send_report(replace(report, has_external_loader=self.has_external_loader))
 
     def _send_report(self, report: ResumeCheck) -> None:

@@ -8,8 +8,10 @@ from itertools import product
 from math import isclose
 from typing import NamedTuple
 
+from msgspec.structs import replace
+
 from ...protocol.reports.resume_check import TOLERANCE, Comparison, Evidence, distance_of
-from .records import ITEMS, Conditions, Entry, StepRecord, TakenBatch
+from .records import ITEMS, Batch, Conditions, Entry, StepRecord
 
 RATE_ROUNDING = 1e-6
 """The relative difference of learning rates that rounding to float32 explains."""
@@ -32,13 +34,13 @@ def compare(entry: Entry | None, index: int, step: StepRecord, conditions: Condi
     earlier = entry.conditions
     if earlier.world_size != conditions.world_size:
         return StepComparison(Comparison.NO_RECORD, "the world size has changed")
+    if earlier.skipped != conditions.skipped:
+        return StepComparison(Comparison.NO_RECORD, "the earlier run has skipped other steps")
     result = _compare_steps(entry.steps[index], step, _tolerance(earlier, conditions, index))
     if not result.comparison.differs:
         return result
     if entry.steps[index].blank_steps != step.blank_steps:  # a new process warms up before it replays a CUDA graph
         return StepComparison(Comparison.NO_RECORD, "the earlier run has recorded other steps")
-    if earlier.skipped != conditions.skipped:
-        return StepComparison(Comparison.NO_RECORD, "the earlier run has skipped other steps")
     if is_same_edition(earlier, conditions):
         return result
     # What the user has changed on purpose may explain the difference, but need not: a run's name would not.
@@ -72,7 +74,7 @@ def weigh(entry: Entry, index: int, step: StepRecord, conditions: Conditions) ->
         return Evidence()
     result = _compare_steps(recorded, step, TOLERANCE)
     if result.comparison is Comparison.NO_RECORD:
-        return Evidence(has_other_inputs=bool(result.doubt))
+        return Evidence(has_other_inputs=bool(result.doubt) or recorded.has_earlier_hashes)
     then = result.recorded_loss
     tolerance = max(_tolerance(entry.conditions, conditions, index), RATE_ROUNDING)
     return Evidence(
@@ -98,14 +100,13 @@ def _missing_rate(recorded: StepRecord, step: StepRecord, tolerance: float) -> s
 
 def has_same_batch(recorded: StepRecord, step: StepRecord) -> bool:
     """Return whether some batch is known to be that of the record."""
-    if any(now.is_complete and then.data == now.data for then, now in _taken_pairs(recorded, step)):
-        return True
-    return any(then == now for then, now in zip(recorded.batches, step.batches, strict=False))
+    pairs = [*zip(recorded.batches, step.batches, strict=False), *_taken_pairs(recorded, step)]
+    return any(now.is_complete and then.samples == now.samples for then, now in pairs)
 
 
-def _taken_pairs(recorded: StepRecord, step: StepRecord) -> list[tuple[TakenBatch, TakenBatch]]:
+def _taken_pairs(recorded: StepRecord, step: StepRecord) -> list[tuple[Batch, Batch]]:
     """Pair the batches of each iterator, because a warm-up reads those of virtual stages in another order."""
-    pairs: list[tuple[TakenBatch, TakenBatch]] = []
+    pairs: list[tuple[Batch, Batch]] = []
     for source in {source for source, _ in step.taken}:
         earlier = [batch for number, batch in recorded.taken if number == source]
         later = [batch for number, batch in step.taken if number == source]
@@ -125,16 +126,24 @@ def _compare_steps(recorded: StepRecord, step: StepRecord, tolerance: float) -> 
     losses = [loss for loss in recorded.losses if loss is not None]
     if losses != recorded.losses:  # that may have been the fault
         return StepComparison(Comparison.NO_RECORD, "the earlier loss was not finite")
+    if recorded.has_earlier_hashes:
+        if not any(losses) or step.losses[: len(losses)] != losses:
+            return StepComparison(Comparison.NO_RECORD, "an earlier release has recorded its batch")
+        recorded = replace(recorded, batches=[], taken=[])
+    return _compare_passes(recorded, losses, step, tolerance)
+
+
+def _compare_passes(recorded: StepRecord, losses: list[float], step: StepRecord, tolerance: float) -> StepComparison:
+    """losses: those of `recorded`, which are all finite."""
     taken = _taken_pairs(recorded, step)
     if warm_ups := _count_warm_ups(losses, step.losses, tolerance):
-        if any(then.largest != now.largest for then, now in zip(recorded.batches, step.batches, strict=False)):
+        if any(then.samples != now.samples for then, now in zip(recorded.batches, step.batches, strict=False)):
             # A loader that has resumed a few batches too early looks the same.
             return StepComparison(Comparison.NO_RECORD, doubt="the step begins with further passes on other batches")
         step = StepRecord(step.losses[warm_ups:], rates=step.rates)  # the inputs were those of the warm-up
     pairs = list(zip(losses, step.losses, strict=False))
-    batches = list(zip(recorded.batches, step.batches, strict=False))
-    has_other_data = any(then.largest != now.largest for then, now in batches)
-    has_other_data |= any(then.data != now.data for then, now in taken)
+    batches = [*zip(recorded.batches, step.batches, strict=False), *taken]
+    has_other_data = any(then.samples != now.samples for then, now in batches)
     if not pairs:
         if has_other_data:
             return StepComparison(Comparison.OTHER_BATCH)
@@ -144,7 +153,7 @@ def _compare_steps(recorded: StepRecord, step: StepRecord, tolerance: float) -> 
     worst = max(pairs, key=distance_of)
     distance = distance_of(worst)
     if distance > tolerance:
-        has_other_data = any(then != now for then, now in [*batches, *taken])
+        has_other_data = any(then != now for then, now in batches)
     if has_other_data and (distance or not any(recorded.losses)):  # any batch may have the loss 0
         return StepComparison(Comparison.OTHER_BATCH, "", *worst)
     generators = [name for name, state in step.generators.items() if recorded.generators.get(name, state) != state]
@@ -154,6 +163,9 @@ def _compare_steps(recorded: StepRecord, step: StepRecord, tolerance: float) -> 
         return StepComparison(Comparison.OTHER_LOSS, "", *worst)
     if rate := _other_rate(recorded, step, tolerance):
         return StepComparison(Comparison.OTHER_RATES, rate, *worst)
+    if distance and any(now.data is None and then != now for then, now in batches):
+        # Without a tensor of samples, the difference may be another text or only another time.
+        return StepComparison(Comparison.NO_RECORD, "its batch has other values")
     if distance:
         return StepComparison(Comparison.CLOSE_LOSS, "", *worst)
     return StepComparison(Comparison.SAME_LOSS, "", *worst)

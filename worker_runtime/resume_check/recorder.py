@@ -19,7 +19,7 @@ from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from ...checkpoint_io.random_state import Streams, basic_streams, digest_of
 from ..shared.uncompiled import uncompiled
-from .batch_hashes import hash_batch, hash_taken
+from .batch_hashes import hash_batch
 from .records import ITEMS, StepRecord
 from .setup_files import SETUP_FILES, Checksums
 
@@ -90,7 +90,6 @@ class Recorder:
     """Fills the `draft` of the running step. Call `close` afterwards.
 
     loaded: The latest batch of any DataLoader. It stands for the batch of the next pass if the trainer reports none.
-    needs_loaded: Hash that batch even in a step with taken batches, because an earlier release has recorded only it.
     """
 
     def __init__(self, step: int, on_update: Callable[[Any], None], on_loss: Callable[[], None]) -> None:
@@ -100,7 +99,6 @@ class Recorder:
         self._on_loss = on_loss
         self.draft = Draft(step)
         self.loaded: object = None
-        self.needs_loaded = False
         self._has_reported_batches = False
         self._gpu: torch.device | None = None
         self._generators = basic_streams()
@@ -132,15 +130,16 @@ class Recorder:
     def note_taken(self, source: int, batch: object) -> None:
         taken = self.draft.record.taken
         with suppress(Exception):  # as in `_add_batch`
-            if len(taken) < ITEMS and (hashes := hash_taken(batch)) is not None:
+            if len(taken) < ITEMS and (hashes := hash_batch(batch)) is not None:
                 taken.append((source, hashes))
 
     def _add_batch(self, batch: object) -> bool:
+        """Return whether all samples of the batch were recorded."""
         batches = self.draft.record.batches
         with suppress(Exception):  # a batch may have any class, and the loss is worth recording without it
             if len(batches) < ITEMS and (hashes := hash_batch(batch)) is not None:
                 batches.append(hashes)
-                return True
+                return hashes.is_readable
         return False
 
     def _note_backward(self, roots: Sequence[Any]) -> None:
@@ -157,7 +156,7 @@ class Recorder:
             self._note_inputs(draft)
         draft.passes += 1
         is_taken = any(batch.is_complete for _, batch in draft.record.taken)
-        if not self._has_reported_batches and (self.needs_loaded or not is_taken):
+        if not self._has_reported_batches and not is_taken:
             self._add_batch(loaded)
         if root.numel() == 1 and root.is_floating_point():
             self._note_loss(draft, root.detach())

@@ -33,7 +33,7 @@ from .setup_files import SETUP_FILES
 FORMAT = 1
 IN_RUN_DIRECTORY = "step-records"
 ITEMS = 16
-"""The most losses, batches and updates in the record of a step, and the most values of a batch that are hashed."""
+"""The most losses, batches and updates in the record of a step, and the most items of a list that are hashed."""
 WAIT_S = 2.0
 """How long a restore waits for the file to be read, and the end of a round for it to be written."""
 POLL_S = 0.001
@@ -49,27 +49,26 @@ Defer = Callable[[str, str, bytes], None]
 
 
 class Batch(NamedTuple):
-    """Hashes of a batch's largest tensors and of its other values too, which may include a worker's ID."""
+    """Hashes of a batch. Releases up to 0.11 have stored fewer fields, and some of them with another meaning.
 
-    largest: int
-    whole: int
-
-
-class TakenBatch(NamedTuple):
-    """Hashes of a batch that a step has taken from an external loader.
-
-    data: Of the tensors that hold its samples. None if it has no such tensor.
-    whole: Of its other values too.
+    data: Of the tensors that hold its samples, among its `ITEMS` largest values. None if it has no such tensor.
+    whole: Of all of those values, which may include a worker's ID.
     is_readable: None of those tensors is out of reach, as on a GPU.
+    further: Of what `data` leaves out of those tensors, and of others with samples. None in a record of those releases.
     """
 
     data: int | None
     whole: int
-    is_readable: bool
+    is_readable: bool = True
+    further: int | None = None
+
+    @property
+    def samples(self) -> tuple[int | None, int | None]:
+        return self.data, self.further
 
     @property
     def is_complete(self) -> bool:
-        """Whether equal `data` means the same samples."""
+        """Whether equal `samples` prove that two batches are the same."""
         return self.data is not None and self.is_readable
 
 
@@ -88,7 +87,13 @@ class StepRecord(msgspec.Struct, omit_defaults=True):
     generators: dict[str, int] = {}
     rates: list[list[float]] = []
     blank_steps: int = 0
-    taken: list[tuple[int, TakenBatch]] = []
+    taken: list[tuple[int, Batch]] = []
+
+    @property
+    def has_earlier_hashes(self) -> bool:
+        """Whether the batches were hashed by a release up to 0.11, so that they cannot be compared."""
+        batches = [*self.batches, *(batch for _, batch in self.taken)]
+        return any(batch.further is None for batch in batches)
 
 
 class Conditions(msgspec.Struct, frozen=True):

@@ -28,7 +28,6 @@ from perdure.worker_runtime.rank.step_cycle import StepCycle
 from perdure.worker_runtime.resume_check import records
 from perdure.worker_runtime.resume_check.check import Doubt, RoundCheck
 from perdure.worker_runtime.resume_check.comparing import compare
-from perdure.worker_runtime.resume_check.recorder import hash_batch
 from perdure.worker_runtime.resume_check.records import Batch, Conditions, Entry, StepRecord
 from perdure.worker_runtime.shared.beat_page import BeatPage
 
@@ -327,9 +326,24 @@ def test_a_compiled_step_is_recorded_and_compiled_only_once(trainer, tmp_path):
     assert (len(record.losses), record.rates) == (1, [[0.1]])
 
 
-def test_a_constant_mask_does_not_hide_other_tokens():
-    batches = [{"attention_mask": torch.ones(2, 8), "input_ids": torch.full((2, 8), token)} for token in (3, 4)]
-    assert hash_batch(batches[0]).largest != hash_batch(batches[1]).largest
+@pytest.mark.parametrize("skips_in_resume", [False, True])
+def test_no_step_passes_for_a_skipped_one(trainer, skips_in_resume):
+    def run(checkpoint, *, skips):
+        with trainer.round() as check:
+            check.begin(3, checkpoint)
+            if checkpoint is None:
+                check.follow_checkpoint(SAVED, "durable")
+            if skips:
+                check.note_skipped_step()
+            for step in (4 + skips, 5 + skips):
+                check.note_backward([torch.tensor(2.5)])  # a rank without batches, and the same loss by chance
+                check.finish_record(step)
+
+    run(None, skips=not skips_in_resume)
+    run(SAVED, skips=skips_in_resume)
+    assert {report.comparison for report in trainer.reports} == {Comparison.NO_RECORD}
+    assert trainer.reports[-1].is_final
+    assert trainer.reports[-1].evidence.is_final
 
 
 def test_a_difference_after_a_change_by_the_user_remains_a_doubt(trainer):
@@ -339,7 +353,7 @@ def test_a_difference_after_a_change_by_the_user_remains_a_doubt(trainer):
     assert not trainer.reports[-1].refusal
 
 
-STEP = StepRecord([2.5], [Batch(1, 2)], {"torch": 3}, [[0.1]])
+STEP = StepRecord([2.5], [Batch(1, 2, further=0)], {"torch": 3}, [[0.1]])
 CONDITIONS = Conditions(2, 7, script=4, arguments=5, kernels="cpu", is_update_deterministic=True)
 NEAR = {"losses": [2.5001]}
 
@@ -347,17 +361,21 @@ NEAR = {"losses": [2.5001]}
 @pytest.mark.parametrize(
     ("step", "conditions", "expected"),
     [
-        ({"batches": [Batch(8, 9)], "generators": {"torch": 9}}, {"script": 9}, "SAME_LOSS"),
+        ({"batches": [Batch(8, 9, further=0)], "generators": {"torch": 9}}, {"script": 9}, "SAME_LOSS"),
         (NEAR, {}, "OTHER_LOSS"),
         (NEAR, {"attempt": 8}, "OTHER_LOSS"),
         (NEAR | {"generators": {"torch": 3, "python": 9}}, {}, "OTHER_LOSS"),
         (NEAR | {"generators": {"torch": 9}}, {}, "OTHER_RANDOM"),
-        (NEAR | {"batches": [Batch(1, 9)]}, {}, "OTHER_BATCH"),
-        (NEAR | {"batches": [Batch(1, 9)]}, {"kernels": ""}, "CLOSE_LOSS"),
-        (NEAR | {"batches": [Batch(8, 9)]}, {"kernels": ""}, "OTHER_BATCH"),
+        (NEAR | {"batches": [Batch(1, 9, further=0)]}, {}, "OTHER_BATCH"),
+        (NEAR | {"batches": [Batch(1, 9, further=0)]}, {"kernels": ""}, "CLOSE_LOSS"),
+        (NEAR | {"batches": [Batch(8, 9, further=0)]}, {"kernels": ""}, "OTHER_BATCH"),
         (NEAR, {"kernels": "another cpu"}, "CLOSE_LOSS"),
         ({"losses": [9.0, 2.5001], "generators": {"torch": 9}}, {"kernels": ""}, "CLOSE_LOSS"),  # after a warm-up
-        ({"losses": [9.0, 2.5], "batches": [Batch(8, 9), Batch(1, 2)]}, {}, "NO_RECORD"),  # one batch too early
+        (
+            {"losses": [9.0, 2.5], "batches": [Batch(8, 9, further=0), Batch(1, 2, further=0)]},
+            {},
+            "NO_RECORD",
+        ),  # one batch too early
         ({"losses": [3.0]}, {"kernels": ""}, "OTHER_LOSS"),
         ({"losses": [None]}, {"kernels": ""}, "OTHER_LOSS"),
         ({"rates": []}, {}, "SAME_LOSS"),  # a gradient scaler has skipped the update
@@ -369,7 +387,9 @@ NEAR = {"losses": [2.5001]}
 )
 def test_the_table_with_the_stored_sample(step, conditions, expected):
     (entry,) = records.decode(SAMPLE.read_bytes())
-    assert entry == Entry(SAVED, "durable", CONDITIONS, [STEP, StepRecord([None])])
+    assert entry == Entry(SAVED, "durable", CONDITIONS, [replace(STEP, batches=[Batch(1, 2)]), StepRecord([None])])
+    assert compare(entry, 0, STEP, CONDITIONS).comparison is Comparison.SAME_LOSS
+    entry.steps[0] = STEP
     assert compare(entry, 0, replace(STEP, **step), replace(CONDITIONS, **conditions)).comparison.name == expected
 
 

@@ -4,11 +4,15 @@ import pytest
 from msgspec.structs import replace
 
 from perdure.protocol.checkpoints import SaveId
-from perdure.worker_runtime.resume_check.comparing import compare, is_evidence
+from perdure.worker_runtime.resume_check.comparing import compare, is_evidence, weigh
 from perdure.worker_runtime.resume_check.records import ITEMS, Batch, Conditions, Entry, StepRecord
 
 EXACT = Conditions(2, 7, script=4, arguments=5, kernels="cpu", is_update_deterministic=True)
 INEXACT = replace(EXACT, kernels="")
+
+
+def batch(data, whole):
+    return Batch(data, whole, further=0)
 
 
 def result(recorded, step, conditions=EXACT, index=0, **changes):
@@ -44,9 +48,9 @@ def test_other_arguments_excuse_nothing_within_a_launch():
     assert result(StepRecord([2.5]), StepRecord([3.0]), arguments=9) == "OTHER_LOSS"
 
 
-@pytest.mark.parametrize(("batch", "expected"), [(Batch(8, 9), "OTHER_BATCH"), (Batch(1, 9), "SAME_LOSS")])
-def test_a_loss_of_zero_needs_the_same_largest_tensors(batch, expected):
-    assert result(StepRecord([0.0], [Batch(1, 2)]), StepRecord([0.0], [batch])) == expected
+@pytest.mark.parametrize(("now", "expected"), [(batch(8, 9), "OTHER_BATCH"), (batch(1, 9), "SAME_LOSS")])
+def test_a_loss_of_zero_needs_the_same_samples(now, expected):
+    assert result(StepRecord([0.0], [batch(1, 2)]), StepRecord([0.0], [now])) == expected
 
 
 @pytest.mark.parametrize(
@@ -63,15 +67,24 @@ def test_the_recorded_learning_rates_may_differ_by_rounding(rates, conditions, e
 
 
 def test_a_warm_up_may_add_a_batch():
-    batch = Batch(1, 2)
-    assert result(StepRecord([1.0], [batch]), StepRecord([9.0, 1.0], [batch, batch])) == "SAME_LOSS"
+    same = batch(1, 2)
+    assert result(StepRecord([1.0], [same]), StepRecord([9.0, 1.0], [same, same])) == "SAME_LOSS"
 
 
-def test_a_step_that_differs_after_other_ranges_were_skipped_proves_nothing():
+@pytest.mark.parametrize("fields", [{"batches": [Batch(1, 2)]}, {"taken": [(0, Batch(1, 2, is_readable=True))]}])
+@pytest.mark.parametrize(("loss", "expected"), [(1.0, "SAME_LOSS"), (1.01, "NO_RECORD"), (2.0, "NO_RECORD")])
+def test_the_hashes_of_an_earlier_release_leave_only_the_same_bits_to_verify(fields, loss, expected):
+    recorded = StepRecord([1.0], **fields)
+    step = StepRecord([loss], [batch(8, 9)], taken=[(0, batch(8, 9))])
+    assert result(recorded, step, INEXACT) == expected
+    assert not weigh(Entry(SaveId(10, 7, 0), "durable", INEXACT, [recorded]), 0, step, INEXACT).is_adverse
+
+
+def test_a_step_after_other_ranges_were_skipped_proves_nothing():
     earlier = replace(EXACT, edition=1)
     skipped = ((11, 20),)
     assert result(StepRecord([1.0]), StepRecord([2.0]), earlier, skipped=skipped) == "NO_RECORD"
-    assert result(StepRecord([1.0]), StepRecord([1.0]), earlier, skipped=skipped) == "SAME_LOSS"
+    assert result(StepRecord([1.0]), StepRecord([1.0]), earlier, skipped=skipped) == "NO_RECORD"
     assert result(StepRecord([1.0]), StepRecord([2.0]), replace(earlier, skipped=skipped)) == "OTHER_LOSS"
     entry = Entry(SaveId(10, 7, 0), "durable", earlier, [StepRecord([1.0])])
     assert is_evidence(entry, earlier)

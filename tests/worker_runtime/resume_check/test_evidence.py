@@ -138,7 +138,7 @@ def test_a_save_before_the_boundary_waits_only_with_adverse_evidence(trainer, sc
     ],
 )
 def test_rounding_and_skipped_updates_are_no_other_rates(recorded, rates, conditions, differs):
-    step = StepRecord([2.5], [Batch(1, 2)], rates=recorded)
+    step = StepRecord([2.5], [Batch(1, 2, further=0)], rates=recorded)
     entry = Entry(SaveId(10, 7, 0), "durable", conditions, [step])
     assert bool(weigh(entry, 0, replace(step, rates=rates), conditions).other_rate) == differs
 

@@ -1,4 +1,4 @@
-"""The batches that a step takes from an external loader, with kernels whose losses may differ a little."""
+"""The batches of a step, also from an external loader, with kernels whose losses may differ a little."""
 
 import time
 from dataclasses import make_dataclass
@@ -9,8 +9,7 @@ import pytest
 import torch
 
 from perdure.worker_runtime.resume_check import recorder
-from perdure.worker_runtime.resume_check.batch_hashes import hash_batch, hash_taken
-from perdure.worker_runtime.resume_check.records import Batch, TakenBatch
+from perdure.worker_runtime.resume_check.batch_hashes import hash_batch
 
 from .test_check import SAVED, Trainer
 
@@ -33,16 +32,26 @@ def listed(number):
     return [time.time_ns(), np.full((2, 2), time.time()), tokens(number).numpy()]
 
 
+def packed(number):
+    return {"mask": torch.ones(8, 8), "tokens": tokens(number).flatten(), "at": torch.arange(2) + time.time_ns()}
+
+
+def padded(number):
+    row = torch.zeros(1, 32768, dtype=torch.int64)
+    row[:, 1:9] = tokens(number).flatten()
+    return {"tokens": row}
+
+
+def uncollated(number):
+    return [{"mask": torch.ones(4, 4), "tokens": tokens(number).float()} for _ in range(16)]
+
+
 def on_gpu(number):
     return {"tokens": tokens(number).to("meta"), "mask": torch.ones(2, 4, 4)}
 
 
 def partly_on_gpu(number):
     return {"tokens": tokens(number), "pixels": torch.ones(9, 9, device="meta")}
-
-
-def text(number):
-    return {"text": [str(number)], "worker": torch.tensor(time.time_ns())}
 
 
 def unreadable(number):
@@ -86,18 +95,29 @@ def taking(*batches, loaded=None):
     return note
 
 
-@pytest.mark.parametrize("make", [masked, slotted, listed])
+def reporting(batch):
+    return lambda check: check.note_batch(batch)
+
+
+@pytest.mark.parametrize("note", [lambda batch: taking((0, batch)), lambda batch: taking(loaded=batch), reporting])
+@pytest.mark.parametrize("make", [masked, slotted, listed, packed, padded, uncollated])
 @pytest.mark.parametrize(
     ("number", "loss", "expected"),
     [(1, 1.01, ("CLOSE_LOSS", True)), (2, 1.01, ("OTHER_BATCH", False)), (2, 1.0, ("SAME_LOSS", False))],
 )
-def test_other_samples_count_unless_the_loss_has_the_same_bits(resume, make, number, loss, expected):
-    assert resume(taking((0, make(1))), taking((0, make(number))), loss) == expected
+def test_other_samples_count_unless_the_loss_has_the_same_bits(resume, note, make, number, loss, expected):
+    assert resume(note(make(1)), note(make(number)), loss) == expected
 
 
-@pytest.mark.parametrize("make", [on_gpu, partly_on_gpu, text, unreadable, lambda number: object()])
+@pytest.mark.parametrize("make", [on_gpu, partly_on_gpu, unreadable, lambda number: object()])
 def test_a_batch_whose_samples_cannot_all_be_read_confirms_nothing(resume, make):
     assert resume(taking((0, make(1))), taking((0, make(1)))) == ("CLOSE_LOSS", False)
+
+
+@pytest.mark.parametrize("make", [lambda number: {"text": [str(number)]}, lambda number: torch.tensor([number])])
+def test_a_close_loss_verifies_no_other_text_or_index(resume, make):
+    assert resume(reporting(make(1)), reporting(make(1))) == ("CLOSE_LOSS", False)
+    assert resume(reporting(make(1)), reporting(make(2))) == ("NO_RECORD", False)
 
 
 def test_the_readable_part_of_a_batch_can_still_differ(resume):
@@ -110,26 +130,19 @@ def test_virtual_stages_may_read_in_another_order(resume):
 
 
 def test_a_dataloader_behind_the_iterator_is_not_hashed_too(resume, monkeypatch):
-    monkeypatch.setattr(recorder, "hash_batch", hashing := mock.Mock())
+    monkeypatch.setattr(recorder, "hash_batch", hashing := mock.Mock(wraps=hash_batch))
     before, after = (taking((0, masked(1)), loaded=tokens(ahead)) for ahead in (2, 3))
     assert resume(before, after) == ("CLOSE_LOSS", True)
-    hashing.assert_not_called()
+    assert hashing.call_count == 2
 
 
-def test_a_dataloader_stands_for_a_batch_that_has_moved_to_the_gpu(resume):
-    same = taking((0, on_gpu(1)), loaded=tokens(1))
-    assert resume(same, same) == ("CLOSE_LOSS", True)
-
-
-@pytest.mark.parametrize(
-    ("earlier", "expected"),
-    [(tokens(1), ("CLOSE_LOSS", True)), (tokens(2), ("OTHER_BATCH", False)), (None, ("CLOSE_LOSS", False))],
-)
-def test_a_record_of_an_earlier_release_is_compared_as_before(resume, earlier, expected):
-    assert resume(taking(loaded=earlier), taking((0, masked(1)), loaded=tokens(1))) == expected
+@pytest.mark.parametrize(("number", "expected"), [(1, ("CLOSE_LOSS", True)), (2, ("OTHER_BATCH", False))])
+def test_a_dataloader_stands_for_a_batch_that_has_moved_to_the_gpu(resume, number, expected):
+    assert resume(taking((0, on_gpu(1)), loaded=tokens(1)), taking((0, on_gpu(1)), loaded=tokens(number))) == expected
 
 
 def test_the_hashes_are_stored_data():
     batch = (0, 7, EnergonBatch(None, ["a"], tokens(1)), {"__key__": "a", "tokens": tokens(2)})
-    assert hash_batch(batch) == Batch(13852900314250000309, 5781354689458027181)  # as in release 0.9
-    assert hash_taken(batch) == TakenBatch(9183723541764583488, 15538397800007916717, is_readable=True)
+    hashes = hash_batch(batch)
+    assert hashes[:3] == (9183723541764583488, 15538397800007916717, True)  # as in release 0.11
+    assert hashes.further == 4056267949007141903

@@ -14,7 +14,7 @@ from typing import Any, cast
 import torch
 from msgspec.structs import replace
 
-from .....worker_runtime.resume_check.batch_hashes import hash_taken
+from .....worker_runtime.resume_check.batch_hashes import hash_batch
 from ..collectives import gathered
 from ..origin import FirstBatches, Origin
 
@@ -26,9 +26,9 @@ KEPT_OTHERS = 64
 def identity_of(batch: object) -> int | None:
     """Return a hash that other samples do not have, or None if the batch cannot be read. This may wait for the GPU."""
     with suppress(Exception):  # a batch may have any class
-        hashes = hash_taken(batch)
-        if hashes is not None and not hashes.is_readable:
-            hashes = hash_taken(_on_cpu(batch))
+        hashes = hash_batch(batch)
+        if hashes is None or not hashes.is_readable:
+            hashes = hash_batch(_on_cpu(batch))
         if hashes is not None and hashes.is_readable:
             return hashes.whole if hashes.data is None else hashes.data
     return None
