@@ -7,7 +7,7 @@ Megatron saves only its count of consumed samples. What that count means depends
   another epoch or place. With `data_sharding`, each replica also shuffles its own part of the data set.
 - An `external` loader divides its samples in its own way.
 
-Other data, such as another blend, gets only a warning, because teams change it on purpose.
+Other data, as from another blend or a longer training, gets only a warning, because teams change it on purpose.
 """
 
 import os
@@ -18,12 +18,14 @@ from typing import Any, NamedTuple
 
 from msgspec.structs import replace
 
+from ...protocol.optional.switches import SAMPLE_ORDER
 from ...protocol.patching.patches import Patches
 from ...worker_runtime import Round
 from ...worker_runtime.training.data.resizing import WorldSizeMismatch, refuse_unless_allowed
 from .checkpoints.data_options import changes_of_data, data_options
 from .checkpoints.directory import read_origin
 from .checkpoints.origin import BatchSplit, Origin, ResumeCandidate, read_resumed_origin
+from .checkpoints.sample_order import SampleOrder, read_order
 from .options.kept import KEPT_OPTIONS
 from .protocols import Config
 from .settings import warn_once
@@ -32,6 +34,10 @@ BUILD_LOADERS = "build_train_valid_test_data_loaders"
 """The function that returns the training loader first, in Bridge and in Megatron-LM."""
 ORDERED_SAMPLERS = ("MegatronPretrainingSampler", "MegatronPretrainingBatchSampler")
 CYCLIC_SAMPLER = "MegatronPretrainingRandomSampler"
+RESHUFFLED = (
+    "the consumed samples are no longer the first ones, "
+    "as after an edit of the files, or if another train_iters or global_batch_size has shuffled them anew"
+)
 
 
 class Loaded(NamedTuple):
@@ -59,12 +65,19 @@ def first_world_size() -> int:
 
 
 def check_data_order(
-    patches: Patches, module: object, round: Round, config: Config, first_size: int, loaded: Callable[[], Loaded]
+    patches: Patches,
+    module: object,
+    round: Round,
+    config: Config,
+    first_size: int,
+    loaded: Callable[[], Loaded],
+    own: Origin | None,
 ) -> None:
     """Check the training loader that `module` builds in this round.
 
     config: the configuration before Megatron has finalized it, as for the round's `Origin`.
     first_size: the WORLD_SIZE with which the job's processes start.
+    own: the origin of the round's checkpoints, which gets the loader's order. None if the round saves none.
     """
     if round.rank != 0:  # no rank can train without that one
         return
@@ -72,15 +85,45 @@ def check_data_order(
 
     def build_and_check(original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         loaders = original(*args, **kwargs)
+        loader = loaders[0]
+        if loader is None:  # as for a virtual stage that reads no data
+            return loaders
+        order = _order_of(loader)
+        if own is not None:
+            own.order = order
         facts = loaded()
-        if facts.step and not facts.is_finished and loaders[0] is not None:
+        if facts.step and not facts.is_finished:
             origin = _loaded_origin(round, facts)
-            _check(loaders[0], _saved_split(round, facts, origin, first_size), facts.current)
+            _check(loader, _saved_split(round, facts, origin, first_size), facts.current)
             if origin is not None:
-                _warn_of_changes(round, facts.step, changes_of_data(origin.data, data))
+                _warn_of_changes(round, facts.step, _changes_since(origin, data, order, loader))
         return loaders
 
     patches.wrap(module, BUILD_LOADERS, build_and_check)
+
+
+@SAMPLE_ORDER.local()
+def _order_of(loader: Any) -> SampleOrder | None:
+    sampler = getattr(loader, "batch_sampler", None)
+    kind = type(sampler).__name__
+    if kind in ORDERED_SAMPLERS:
+        return read_order(loader.dataset)
+    if kind == CYCLIC_SAMPLER:
+        return read_order(loader.dataset, cyclic_length=loader.batch_sampler.total_samples)
+    return None
+
+
+@SAMPLE_ORDER.tolerant(default=list[str]())
+def _changes_since(saved: Origin, data: dict[str, str], order: SampleOrder | None, loader: Any) -> list[str]:
+    """Describe why the samples that `loader` takes for consumed are not those that the training has had."""
+    changes = changes_of_data(saved.data, data)
+    if order is None or saved.order is None or order.has_tokens != saved.order.has_tokens:
+        return changes
+    if not order.begins_like(saved.order, loader.batch_sampler.consumed_samples):
+        return changes or [RESHUFFLED]
+    if order.is_complete and saved.order.is_complete:
+        return []
+    return changes
 
 
 def _warn_of_changes(round: Round, step: int, changes: list[str]) -> None:

@@ -33,6 +33,7 @@ class OptionalPart(StrEnum):
     FORK_SERVER = "fork_server"
     WARM_UP = "warm_up_stages"
     KEPT_PLAN = "kept_plan"
+    SAMPLE_ORDER = "sample_order"
 
 
 class PartFacts(NamedTuple):
@@ -102,6 +103,10 @@ PARTS = {
     OptionalPart.KEPT_PLAN: PartFacts(
         "the kept plan of checkpoints",
         "each checkpoint stalls the training for longer, because it builds Megatron's whole state dict",
+    ),
+    OptionalPart.SAMPLE_ORDER: PartFacts(
+        "the comparison of the samples' order",
+        "a longer training or a larger batch may repeat samples without a warning",
     ),
 }
 

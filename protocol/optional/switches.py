@@ -153,6 +153,7 @@ RISK_REPORT = SWITCHES[OptionalPart.RISK_REPORT]
 FORK_SERVER = SWITCHES[OptionalPart.FORK_SERVER]
 WARM_UP = SWITCHES[OptionalPart.WARM_UP]
 KEPT_PLAN = SWITCHES[OptionalPart.KEPT_PLAN]
+SAMPLE_ORDER = SWITCHES[OptionalPart.SAMPLE_ORDER]
 
 
 def reset_switches(handler: Handler, off: Collection[OptionalPart] = ()) -> None:

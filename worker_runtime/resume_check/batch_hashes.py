@@ -72,7 +72,7 @@ def _is_data(value: Any, largest_size: int) -> bool:
 
 
 def _is_sequence(value: Any, array: Any) -> bool:
-    """Whether a smaller tensor holds tokens or labels. A worker's ID is the same for all samples, and a time is large."""
+    """Whether a vector holds tokens or labels. A worker's ID is the same for all samples, and a time is large."""
     if _is_double(value):
         return False
     numbers = set(_elements(array).tolist())

@@ -1,6 +1,7 @@
-"""The options that decide the order of Megatron's training samples, as a checkpoint's `Origin` records them.
+"""The options that select Megatron's training data, as a checkpoint's `Origin` records them.
 
-Megatron saves only its count of consumed samples. With other options, that count points into another order.
+They identify an experiment, and name the cause of another order of samples. They stand for that order only if
+`sample_order.py` cannot compare it: for other kinds of datasets, and for checkpoints from before release 0.12.
 """
 
 import hashlib

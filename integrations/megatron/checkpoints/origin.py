@@ -23,6 +23,7 @@ from ....worker_runtime.training.boundary.files import is_url
 from ....worker_runtime.training.checkpointer import checkpointer_of
 from ..protocols import CheckpointOptions, Config
 from .data_options import data_options
+from .sample_order import SampleOrder
 
 ORIGIN = "perdure_origin"
 """The entry of perdure's checkpoints that holds the `Origin` as JSON. Only rank 0 is sure to have saved it."""
@@ -102,6 +103,7 @@ class Origin(msgspec.Struct):
     has_fp8_scales: the same for the state of FP8's delayed scaling.
     first_evaluation: None without an external validation loader, and before release 0.11. Only rank 0 knows it.
     metadata: that of a checkpoint of Megatron's writer, as of its commit. None before release 0.11.
+    order: None for other datasets than `GPTDataset`, and before release 0.12. Only rank 0 knows it.
     """
 
     options: dict[str, Any] = {}
@@ -127,6 +129,7 @@ class Origin(msgspec.Struct):
     has_fp8_scales: bool = False
     first_evaluation: FirstEvaluation | None = None
     metadata: MetadataDigest | None = None
+    order: SampleOrder | None = None
 
     @property
     def is_packed(self) -> bool:

@@ -140,8 +140,8 @@ def test_bridge_warns_once_of_other_data_and_trains_on(pretrain, writer):
         return job
 
     assert run().reason().startswith("stopped after step 2 of 6 ")
-    assert warnings_on_data(run()) == []
-    job = run(("raise:0:5",), random_seed=7)
+    assert warnings_on_data(run(split="80,10,10")) == [], "other options with the same order"
+    job = run(("raise:0:5",), split="80,10,10", random_seed=7)
     [warning] = warnings_on_data(job)
     assert "since step 4: the seed is 7 instead of 1234. Megatron continues from its count" in warning
     assert resumed_from(job) == [0, 2, 4, 4]
@@ -152,10 +152,11 @@ def test_bridge_warns_once_of_other_data_and_trains_on(pretrain, writer):
 @in_bridge_group
 def test_megatron_lm_warns_of_other_data(pretrain):
     arguments = "--save checkpoints --load checkpoints --save-interval 4 --exit-interval 2"
-    lm_jobs.run(pretrain, {"arguments": f"{arguments} --seed 5"}, nproc=1)
-    job = lm_jobs.run(pretrain, {"arguments": f"{arguments} --seed 6"}, nproc=1)
+    lm_jobs.run(pretrain, {"arguments": arguments}, nproc=1)
+    longer = "--train-iters 5000 --override-opt-param-scheduler"
+    job = lm_jobs.run(pretrain, {"arguments": f"{arguments} {longer}"}, nproc=1)
     [warning] = warnings_on_data(job)
-    assert "since step 2: the seed is 6 instead of 5." in warning
+    assert "since step 2: the consumed samples are no longer the first ones" in warning
     assert job.reason().startswith("stopped after step 4 of ")
 
 
