@@ -100,6 +100,11 @@ def is_rejected_by_megatron(message: str) -> bool:
     return re.search(r"iteration -?\d+: Unexpected result ", message) is not None
 
 
+def is_from_nvrx_client(message: str) -> bool:
+    """Whether this is the error with which NVRx's `RankMonitorClient` fails under any launcher but ft_launcher."""
+    return "FT_RANK_MONITOR_IPC_SOCKET env variable should be set" in message
+
+
 def is_device_side_assert(message: str) -> bool:
     """Whether a kernel's assertion has failed. The error surfaces at any later call of CUDA, so its place varies."""
     return "device-side assert" in message

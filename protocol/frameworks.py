@@ -15,8 +15,10 @@ MEGATRON = "megatron"
 """The only framework whose adapter is attached without `--framework`."""
 
 DETECTED = "_PERDURE_FRAMEWORK_DETECTED"
-"""A variable that a rank has if the launcher has chosen its adapter. It is OBSERVE if `observe_script` is on."""
+"""A variable that a rank has if perdure expects a call of `pretrain()`. It is OBSERVE if `observe_script` is on."""
 OBSERVE = "observe"
+MAY_ATTACH = "_PERDURE_MAY_ATTACH"
+"""A variable with which a rank without an adapter gets Megatron's if it calls `pretrain()` (`attach/calls.py`)."""
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -1,6 +1,7 @@
 """Makes each rank run its Python program through a framework's adapter, for `--framework` or because of its source.
 
-Megatron's adapter needs no option, because it does nothing until the script calls `pretrain()`.
+Megatron's adapter needs no option, because it does nothing until the script calls `pretrain()`. A command that is left
+without an adapter here gets it at that call (`integrations/attach/calls.py`).
 """
 
 import argparse

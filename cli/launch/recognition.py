@@ -18,7 +18,6 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from functools import cached_property
 from importlib.metadata import distributions
-from importlib.util import find_spec
 from itertools import chain
 from os.path import isfile  # unlike Path.is_file, returns False in an unreadable directory, as imports do
 from pathlib import Path
@@ -70,19 +69,12 @@ def framework_in(command: Sequence[str], cwd: Path, environ: Environ) -> str:
 def names_pretrain(program: Sequence[str], cwd: Path, environ: Environ) -> bool:
     """Whether a Python program, or a module of the user's that it imports, names Megatron's `pretrain` or `finetune`.
 
+    This is only a hint, with which hot spares start at the launch. Without it, the call itself attaches the adapter.
+
     program: a script, or `-m` or `-c` and its value. A script among the further words may be for a subprocess.
     """
-    search = _MegatronSearch()
-    if program[:1] in (["-m"], ["-c"]):
-        search.program_package = "".join(program[1:2]).partition(".")[0]
-        return _names_resilient(search, list(program[:2]), [cwd], environ)
-    if not program:
-        return False
-    script = cwd / program[0]
-    if os.path.isdir(script):
-        script /= "__main__.py"
-    # A script below the top of its project often adds that to `sys.path`.
-    return _names_resilient(search, ["python", str(script)], [cwd, *script.resolve().parents[1:3]], environ)
+    length = 2 if program[:1] in (["-m"], ["-c"]) else 1
+    return _names_resilient(_MegatronSearch(), ["python", *program[:length]], [cwd], environ)
 
 
 def uses_accelerate(command: Sequence[str], cwd: Path, environ: Environ) -> bool:
@@ -310,37 +302,15 @@ class _Search:
 
 
 class _MegatronSearch(_Search):
-    """Also follows editable installs and the program's own package, because these need not require perdure."""
-
     def __init__(self) -> None:
         super().__init__(megatron_names.in_program)
         self.is_use_in_module = megatron_names.in_module
-        self.program_package = ""
 
     def files(self, module: str) -> list[Path]:
-        parts = module.split(".")
-        first = parts[0]
         # A checkout of Megatron may be beside the script, and each of its tools imports the module with `pretrain`.
-        if first in ("megatron", "perdure", *sys.stdlib_module_names) or not first.isidentifier():
+        if module.partition(".")[0] == "megatron":
             return []
-        if found := super().files(module):
-            return found
-        home = _home_of(first)
-        if home is None or (_is_installed(home) and first != self.program_package):
-            return []
-        return list(_files_below(home, parts))
-
-
-def _home_of(package: str) -> Path | None:
-    """Return the directory from which this Python would import a top-level package, without importing it."""
-    try:
-        spec = find_spec(package)
-    except (ImportError, ValueError):
-        return None
-    if spec is None:
-        return None
-    place = next(iter(spec.submodule_search_locations or ()), spec.origin)
-    return Path(place).parent if place else None
+        return super().files(module)
 
 
 def _imports(source: str) -> Iterator[str]:

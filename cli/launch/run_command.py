@@ -13,6 +13,7 @@ from pathlib import Path
 from ...protocol.arguments import arguments_of, digest_of
 from ...protocol.config.rules import ConfigurationError, Violation, size_violations
 from ...protocol.exit_codes import ExitCode
+from ...protocol.frameworks import framework_of
 from ...protocol.host.files import OUTAGE
 from ...protocol.host.lookup import refresh_lookup
 from ...protocol.run_files.keys import KeysError, keys_from_environment
@@ -90,10 +91,10 @@ def main(args: argparse.Namespace) -> int:
         nested_launchers.check(command, launch, os.environ)
         command_digest = kept_launch.digest_of(given_command, settings.save)
         earlier = kept_launch.find(run_dir, command_digest) if settings.keep_code else None
+        obstacle = _obstacle_to_adapter(args, stack)
         if earlier is not None:
             rank_command = kept_launch.repeat(earlier, command, os.environ)
         else:
-            obstacle = _obstacle_to_adapter(args, stack)
             rank_command = framework_option.apply(
                 args.framework, command, os.environ, is_unmodified=args.plain, obstacle=obstacle
             )
@@ -167,6 +168,7 @@ def main(args: argparse.Namespace) -> int:
         slots=args.nproc,
         is_unmodified=is_unmodified,
         is_framework_detected=is_framework_detected,
+        may_attach=not args.plain and obstacle is None and not framework_of(command),
         settings=settings,
         given=chosen.given,
         stack=stack,

@@ -250,6 +250,7 @@ _REPLACE_SPENT = Rule(process_replacement.replace_spent, when=lambda job: job.ro
 
 _IN_ONE_PHASE: dict[JobPhase, tuple[Rule, ...]] = {
     JobPhase.FORMING: (
+        Rule(script_requests.end_if_restart_is_forbidden),
         Rule(links.log_newcomers, on_timer=Timer.NEWCOMERS),
         Rule(failed_imports.decide, when=lambda job: job.failed_imports.undecided),
         Rule(preview.announce),

@@ -225,7 +225,7 @@ class HistoryRecorder:
                 self._recorded_round = round.index
                 self._open.append(_OpenRound(round, self._inherited.pop(round.index, frozenset())))
                 self._lines.clear()
-                function = sum(first <= round.index for first in self._job.state.budget.first_rounds) - 1
+                function = sum(first <= round.index for first in self._job.state.budget.first_rounds[1:])
                 yield from self._report_omitted(at)
                 mark = _training_mark(self._job.state, round)
                 yield RoundBegan(at, round.index, round.size, function, _resumed_from(round), mark)

@@ -89,6 +89,10 @@ def is_rank() -> bool:
     return True
 
 
+def is_in_round() -> bool:
+    return _perdure().current_round() is not None
+
+
 class ExecCarrier:
     """Intercepts this process's calls of exec. A forked child's calls, and those without a job, stay unchanged.
 
@@ -120,7 +124,7 @@ class ExecCarrier:
             os.stat(call.path)
         if not is_rank():
             _execute(call)
-        if _perdure().current_round() is not None:
+        if is_in_round():
             self.in_round(call)
         if os.environ.get("PERDURE_ROUND") != self._first_round:
             warn(f"the training has ended, so `{shlex.join(call.words)}` runs without --framework")

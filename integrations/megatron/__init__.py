@@ -12,7 +12,7 @@ from ...protocol.frameworks import DETECTED
 from ...protocol.patching.internals import Internals, UnsupportedVersion
 from ...protocol.patching.patches import PERMANENT
 from ...worker_runtime import NotSupervised, require
-from ...worker_runtime.training.rank_reads import watch_rank_reads
+from ...worker_runtime.training.rank_reads import RankReads, watch_rank_reads
 from ...worker_runtime.training.script_group import run_unmodified, watch_script_group
 from .checkpoints.writer_choice import CheckpointManager, allow_manager
 from .data_files import write_data_files_whole
@@ -26,6 +26,10 @@ __all__ = ["CheckpointManager", "UnsupportedVersion", "enable"]
 if "PERDURE_JOB" in os.environ:  # a script may create its process group or read RANK before it calls `enable`
     watch_script_group()
     watch_rank_reads()
+
+
+class _Adapter:
+    is_installed = False
 
 
 def enable() -> None:
@@ -56,8 +60,19 @@ def enable() -> None:
     install_when_imported()
 
 
+def install_at_call() -> None:
+    """Install the adapter for a script that is calling `pretrain()`, unless it has one (`attach/calls.py`)."""
+    if not _Adapter.is_installed:
+        os.environ.setdefault(DETECTED, "1")
+        RankReads.has_read = True  # nothing has watched the script so far
+        install_when_imported()
+
+
 def install_when_imported() -> None:
     """Replace `pretrain()` once Megatron is imported. Until that is called, the process does not act as a rank."""
+    if _Adapter.is_installed:
+        return
+    _Adapter.is_installed = True
     CommandLine.note()
     allow_manager()
     watch_script_group()
@@ -67,6 +82,13 @@ def install_when_imported() -> None:
     write_data_files_whole(PERMANENT)
     PERMANENT.when_imported("megatron.bridge.training.pretrain", _install_bridge)
     PERMANENT.when_imported("megatron.training", _install_megatron_lm)
+    PERMANENT.when_imported("megatron.training.api", _update_alias)
+
+
+def _update_alias(api: object) -> None:
+    """The recipes of Megatron-LM reach `pretrain()` under another name, which may have been bound before the patch."""
+    if hasattr(api, "pretrain_loop"):
+        PERMANENT.replace(api, "pretrain_loop", sys.modules["megatron.training.training"].pretrain)
 
 
 def _install_bridge(module: object) -> None:

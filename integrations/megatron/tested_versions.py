@@ -43,10 +43,7 @@ RUN_UNMODIFIED = "run the script unmodified with --plain, and without --framewor
 
 
 def refuse_pretrain(why: str, /, *args: object, **kwargs: object) -> NoReturn:
-    """End the job with code 78, in place of a `pretrain()` that the adapter cannot run. Its arguments are ignored.
-
-    `refuse_script` would not do, because the controller starts a script again that fails before its first round.
-    """
+    """End the job with code 78, in place of a `pretrain()` that the adapter cannot run. Its arguments are ignored."""
     refuse_command(why, if_printed="")  # whatever the rank has printed
     raise UnsupportedVersion(why)
 

@@ -55,7 +55,7 @@ class CompatibilityEvent(LogEvent, tag="compatibility", frozen=True):
 
 
 class ProgramEvent(LogEvent, tag="program", frozen=True):
-    """Processes start again, because perdure has misjudged the kind of script, or the script has read another rank.
+    """perdure has misjudged the kind of script, or processes start again because the script has read another rank.
 
     Action: To start faster, pass `--plain` or `--no-plain`. With in-process restarts, read `RANK` only after
     `pretrain()`.

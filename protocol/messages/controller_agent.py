@@ -585,6 +585,8 @@ class Directive(msgspec.Struct, frozen=True, tag="directive", omit_defaults=True
     """The agent's part in the test of the nodes in pairs, between two rounds."""
     skip_ranges: tuple[SkipRange, ...] = ()
     """The ranges of steps that Megatron skips in `round`."""
+    is_attached_late: bool = False
+    """A script that was started as an unmodified one has called Megatron's `pretrain()`, which has the adapter."""
 
 
 class InjectFault(msgspec.Struct, frozen=True, tag="harm"):

@@ -52,6 +52,8 @@ class AgentOptions:
     """The command appears to be an unmodified script, which calls no resilient function."""
     is_framework_detected: bool = False
     """See `Hello`."""
+    may_attach: bool = False
+    """The command has no adapter, and gets Megatron's if it calls `pretrain()`."""
     first_index: int = 0
     """The local rank of the first slot. Not 0 if a node has several agents."""
     controller: tuple[str, ...] = ()

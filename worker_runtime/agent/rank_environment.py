@@ -8,7 +8,8 @@ assignment, which is early enough because the NCCL variables are read when a pro
 
 import json
 
-from ...protocol.control.script_requests import MEGATRON_UNTESTED, SCRIPT_SAVE
+from ...protocol.control.script_requests import IN_PROCESS, MEGATRON_UNTESTED, SCRIPT_SAVE
+from ...protocol.frameworks import MAY_ATTACH
 from ...protocol.log_events.job import GpusEvent, ThreadsEvent
 from ...protocol.messages.log_line import LogLine
 from ...protocol.run_files.editions import EDITION
@@ -32,6 +33,8 @@ class RankEnvironment:
         ours["PERDURE_RUN_DIR"] = str(options.run_dir)
         if options.logs.has_streams or options.logs.shown:
             ours[ROUTED_OUTPUT] = "1"
+        if options.may_attach:
+            ours[MAY_ATTACH] = "1"
         self._common = {**threads, **options.environ, **ours}
         for name in (EDITION, KEPT_CODE, SOURCES):  # a rank of another job may have launched this one
             self._common.pop(name, None)
@@ -58,6 +61,8 @@ class RankEnvironment:
         self.base[MEGATRON_UNTESTED] = "true"
         if not settings.megatron_untested:
             del self.base[MEGATRON_UNTESTED]
+        if settings.restart_mode == "in_process":
+            self.base[IN_PROCESS] = "true"
         lines: list[LogLine] = []
         if "OMP_NUM_THREADS" in self.base.keys() - options.environ.keys():
             text = "setting OMP_NUM_THREADS=1 for each rank; set this variable yourself to use more CPU threads"

@@ -9,6 +9,7 @@ from msgspec.structs import replace
 from ...protocol.checkpoints import HeldShards, NoRoomForTier, SaveReport, SaveReports
 from ...protocol.control.chaos import StepFaultReport
 from ...protocol.control.script_requests import (
+    GROUP_SIZE,
     CalculatedTimeouts,
     CommandLimits,
     FrameworkCheckpoint,
@@ -206,6 +207,8 @@ class RankReceiver:
         local = self._machine.table.find(process.slot, process.generation)
         if local is None:
             return
+        if GROUP_SIZE in message.values:
+            self._machine.note_pretrain(process.slot, process.generation)
         has_trained = self._returned.get(process.slot) == (process.generation, self._machine.job.directive.round)
         if not (has_trained or local.phase is SlotPhase.RUNNING or local.is_unmodified):
             message = replace(message, function=local.next_function)

@@ -256,8 +256,8 @@ class RankSupervisor:
         return {**action.environ, OBSERVED: msgspec.json.encode(job.directive.spans).decode()}
 
     def _detection_variables(self, action: Spawn) -> Environ:
-        """Return the variables of a process whose adapter the launcher has chosen."""
-        if not self._context.options.is_framework_detected:
+        """Return the variables of a process that is expected to call `pretrain()`, without an option that says so."""
+        if not self._context.options.is_framework_detected and not self._job.directive.is_attached_late:
             return {}
         variables = {DETECTED: OBSERVE if self._job.settings.observe_script else "1"}
         if self._job.directive.round == NO_ROUND:  # restarts before `pretrain()` are no rounds

@@ -1,8 +1,8 @@
-"""Starts the observer of an unmodified script (`rank/observer/`) once there is something to observe.
+"""Starts the observer of an unmodified script (`rank/observer/`), and the watch for its call of `pretrain()`.
 
-That is when the script has imported torch, or at once in a restarted process, whose checkpoints need the guard. Until
-then the script sees no module of perdure. Both `sitecustomize` modules execute this file, under the name
-`perdure.startup`.
+The observer starts when the script has imported torch, or at once in a restarted process, whose checkpoints need the
+guard. The watch (`integrations/attach/calls.py`) starts when it has imported Megatron's training. Until then the script
+sees no module of perdure. Both `sitecustomize` modules execute this file, under the name `perdure.startup`.
 
 A script that calls `sys.exit(1)` before that also gets the observer. It reports that no exception has ended the script,
 because the agent would otherwise take a traceback that the script has only logged for the cause.
@@ -13,12 +13,20 @@ import sys
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Callable, Collection, Sequence
     from importlib.machinery import ModuleSpec
     from types import ModuleType
     from typing import NoReturn
 
 OBSERVER = "perdure.worker_runtime.rank.observer.process"
+CALLS = "perdure.integrations.attach.calls"
+ENTRY_POINTS = {
+    "megatron.bridge.training.pretrain": "pretrain",
+    "megatron.training.training": "pretrain",
+    "megatron.training.api": "pretrain",
+    "megatron.training.inprocess_restart": "maybe_wrap_for_inprocess_restart",  # it puts NVRx around `pretrain()`
+}
+"""The function of each module with which a script begins to train. `finetune()` and `distill()` call the first."""
 
 _original_exit = sys.exit
 _PID = os.getpid()
@@ -36,20 +44,29 @@ def _exit(status: "str | int | None" = None, /) -> "NoReturn":
 def _start() -> None:
     if sys.exit is _exit:
         sys.exit = _original_exit
+    if observer := _load(OBSERVER):
+        observer.start()
+
+
+def _load(name: str) -> "ModuleType | None":
     try:
-        __import__(OBSERVER)
+        __import__(name)
     except Exception:
-        return  # the interpreter lacks perdure, or one of the script's files hides a module that perdure needs
-    sys.modules[OBSERVER].start()
+        return None  # the interpreter lacks perdure, or one of the script's files hides a module that perdure needs
+    return sys.modules[name]
 
 
-class TorchWatch:
-    """The meta path finder that starts the observer at the end of `import torch`."""
+class AfterImport:
+    """The meta path finder that calls `action` at the end of the import of each module in `names`."""
+
+    def __init__(self, names: "Collection[str]", action: "Callable[[ModuleType], None]") -> None:
+        self._names = names
+        self._action = action
 
     def find_spec(
         self, fullname: str, path: "Sequence[str] | None", target: "ModuleType | None" = None
     ) -> "ModuleSpec | None":
-        if fullname != "torch":
+        if fullname not in self._names:
             return None
         after = sys.meta_path[sys.meta_path.index(self) + 1 :]
         found = (finder.find_spec(fullname, path, target) for finder in after if hasattr(finder, "find_spec"))
@@ -59,16 +76,39 @@ class TorchWatch:
 
             def exec_module(module: "ModuleType") -> None:
                 execute(module)
-                if module.__name__ == "torch":
-                    _start()
+                if module.__name__ == fullname:
+                    self._action(module)
 
             spec.loader.exec_module = exec_module
         return spec
 
 
-if __name__ == "perdure.startup" and (_spans := os.environ.get("PERDURE_OBSERVED")):
-    if _spans != "[]" or "torch" in sys.modules:
-        _start()
-    else:
-        sys.meta_path.insert(0, TorchWatch())
-        sys.exit = _exit
+def watch_pretrain() -> None:
+    """Let this process get Megatron's adapter, if the job allows that. Its children do not inherit the permission."""
+    if not os.environ.pop("_PERDURE_MAY_ATTACH", ""):
+        return
+    if "_PERDURE_FRAMEWORK_DETECTED" in os.environ:
+        if calls := _load(CALLS):
+            calls.attach_now()
+        return
+    pid = os.getpid()
+    arguments = list(sys.argv)
+
+    def watch(module: "ModuleType") -> None:
+        if calls := _load(CALLS):
+            calls.attach_at_call(module, ENTRY_POINTS[module.__name__], pid, arguments)
+
+    for name in ENTRY_POINTS:
+        if name in sys.modules:  # from the fork server
+            watch(sys.modules[name])
+    sys.meta_path.insert(0, AfterImport(ENTRY_POINTS, watch))
+
+
+if __name__ == "perdure.startup":
+    watch_pretrain()
+    if _spans := os.environ.get("PERDURE_OBSERVED"):
+        if _spans != "[]" or "torch" in sys.modules:
+            _start()
+        else:
+            sys.meta_path.insert(0, AfterImport(("torch",), lambda torch: _start()))
+            sys.exit = _exit

@@ -331,6 +331,5 @@ if __name__ == "sitecustomize" and os.environ.get("PERDURE_RANK_FD"):
         _run_shadowed_sitecustomize()
     finally:
         _execute("begin_keeping.py")
-        if "PERDURE_OBSERVED" in os.environ:
-            _execute("observing.py")
+        _execute("observing.py")
         sys.meta_path.insert(0, ImportWatch())

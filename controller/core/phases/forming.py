@@ -12,7 +12,7 @@ from ....protocol.training import home_of
 from ..agents import missing_save, sizing
 from ..agents.intake import exit_status
 from ..agents.links import log_newcomers
-from ..policies.processes import preview
+from ..policies.processes import preview, prologue
 from ..policies.retries import unstored_attempts
 from ..saves import orders
 from ..saves.ownership import directories, training
@@ -27,7 +27,7 @@ from ..state.roster import COMING, LEAVING, SlotRecord, SlotStatus
 def _is_complete(job: JobState) -> bool:
     """Whether no agent is awaited, and every process has reached the restart barrier or exited."""
     roster = job.roster
-    if roster.census.has_any(COMING | LEAVING) or sizing.awaits_agents(job):
+    if roster.census.has_any(COMING | LEAVING) or sizing.awaits_agents(job) or prologue.awaits_adapter(job):
         return False
     return not any(roster.agents[name].evicted and not roster.agents[name].lost for name in job.leaving)
 

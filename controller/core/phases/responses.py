@@ -23,7 +23,7 @@ from ..state import wording
 from ..state.blame import RootCause
 from ..state.job_state import JobState
 from ..state.phase import ENDING
-from ..state.script_errors import cannot_restore, is_bug, is_deterministic_error
+from ..state.script_errors import cannot_restore, is_bug, is_deterministic_error, uses_nvrx_client
 from . import operator_rollback
 
 TRACEBACK_LINES = 100
@@ -82,6 +82,8 @@ def _end_if_nothing_restores(job: JobState, blame: RootCause) -> bool:
 
 def _end_if_script_cannot_run(job: JobState, blame: RootCause) -> bool:
     cause = blame.cause.fault
+    if uses_nvrx_client(cause):
+        return job.end(ExitCode.USAGE, wording.NVRX_CLIENT)
     # Once the job has worked, the type of an error no longer shows that a retry is useless.
     if job.budget.sound or not is_deterministic_error(cause):
         return False

@@ -135,7 +135,7 @@ def _resumes(job: JobState, round: RoundState) -> str:
         has_other = job.settings.trainer_save_dir is not None and job.settings.save is None
         has_other = has_other or (round.resumes_from.resume.is_untracked and STANDBY_SAVE in job.script.asked)
         return round.resumes_from.text + (", unless the trainer has a newer checkpoint" if has_other else "")
-    if not round.index:
+    if round.index == job.budget.first_rounds[0]:
         return ""
     if not job.keeps_saves:
         return "the job has no checkpoint directory, so the training starts over" if _only_perdure_resumes(job) else ""

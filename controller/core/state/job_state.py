@@ -633,7 +633,7 @@ class JobState(msgspec.Struct):
         """Return the index of the resilient function that saved the checkpoint, or -1 if an earlier job saved it."""
         if save.attempt_id != self.attempt_id:
             return -1
-        return bisect_right(self.budget.first_rounds, save.round) - 1
+        return bisect_right(self.budget.first_rounds, save.round, lo=1) - 1
 
     def former_directory(self, save: SaveId) -> str:
         """See `Resume.directory`."""

@@ -24,8 +24,8 @@ class JobPhase(str, Enum):
 TRANSITIONS: dict[JobPhase, set[JobPhase]] = {
     JobPhase.FORMING: {JobPhase.PLANNING, JobPhase.STOPPING},
     JobPhase.PLANNING: {JobPhase.RUNNING, JobPhase.STOPPING},
-    JobPhase.RUNNING: {JobPhase.COMPLETING, JobPhase.PLANNING, JobPhase.ABORTING, JobPhase.STOPPING},
-    JobPhase.COMPLETING: {JobPhase.RELEASED, JobPhase.PLANNING, JobPhase.ABORTING, JobPhase.STOPPING},
+    JobPhase.RUNNING: {JobPhase.COMPLETING, JobPhase.FORMING, JobPhase.PLANNING, JobPhase.ABORTING, JobPhase.STOPPING},
+    JobPhase.COMPLETING: {JobPhase.RELEASED, JobPhase.FORMING, JobPhase.PLANNING, JobPhase.ABORTING, JobPhase.STOPPING},
     JobPhase.RELEASED: {JobPhase.PLANNING, JobPhase.STOPPING},
     JobPhase.ABORTING: {JobPhase.PLANNING, JobPhase.STOPPING},
     JobPhase.STOPPING: {JobPhase.ENDED},

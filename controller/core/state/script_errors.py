@@ -2,7 +2,7 @@
 
 import signal
 
-from ....protocol.error_texts import Sign
+from ....protocol.error_texts import Sign, is_from_nvrx_client
 from ....protocol.faults import NO_RESTORE, DeviceError, ErrorOrigin, Fault, FaultKind
 
 _IMPORT_ERRORS = frozenset({"ImportError", "ModuleNotFoundError"})
@@ -36,6 +36,15 @@ def is_deterministic_error(cause: Fault) -> bool:
     if cause.kind is FaultKind.EXCEPTION:
         return cause.error in _CODE_ERRORS | _IMPORT_ERRORS
     return cause.kind is FaultKind.EXIT and not cause.entered and cause.code != 0
+
+
+def uses_nvrx_client(cause: Fault) -> bool:
+    """Whether the script has failed because it has started NVRx's own `RankMonitorClient`."""
+    if cause.kind is FaultKind.EXIT and cause.code == 1 and not cause.entered:
+        # The script may have caught and logged an earlier error, and torch may print warnings after the last one.
+        errors = [line for line in cause.detail.splitlines() if "Error: " in line]
+        return any(map(is_from_nvrx_client, errors[-1:]))
+    return cause.kind is FaultKind.EXCEPTION and is_from_nvrx_client(cause.message)
 
 
 def is_import_error(cause: Fault) -> bool:

@@ -104,6 +104,13 @@ def without_varying_details(message: str) -> str:
     return _VARYING.sub("", without_boilerplate(message))
 
 
+NVRX_CLIENT = (
+    "the script uses NVRx's RankMonitorClient, which needs ft_launcher: replace its import with "
+    "`from perdure.integrations.nvrx.fault_tolerance import RankMonitorClient`. If Megatron starts that client, "
+    "pass --framework megatron instead, without --plain"
+)
+
+
 def hopeless(fault: Fault, rank: int | None = None, *, import_advice: str = "") -> str:
     """Explain why a program is not retried. The first line has the reason, and the rest its traceback or stderr."""
     left = fault.kind is FaultKind.EXIT

@@ -170,6 +170,9 @@ class AgentMachine:
         if isinstance(message, Ready):
             if local.killing:
                 return []  # the process reached the restart barrier too late, and must not get a rank
+            if local.is_unmodified and local.has_called_pretrain:
+                local.held_ready = message
+                return []
             local.change(reuse=message.reuse, has_own_group=message.has_own_group, spare_mode=message.spare_mode)
             # The other kinds of process are started only with their round.
             if message.has_read_rank and not (message.has_own_group or local.is_unmodified):
@@ -193,6 +196,11 @@ class AgentMachine:
         local = self.table.find(slot, generation)
         if local is not None and local.state.before_restore != is_before:
             local.change(before_restore=is_before)
+
+    def note_pretrain(self, slot: Slot, generation: int) -> None:
+        """Record that a process has called Megatron's `pretrain()`. See `controller/core/phases/late_settings.py`."""
+        if (local := self.table.find(slot, generation)) is not None:
+            local.has_called_pretrain = True
 
     def note_unwinding(self, slot: Slot, generation: int, fault: Fault | None) -> None:
         """Record the exception after which an unmodified script cleans up, unless the agent's signal has caused it."""
@@ -318,6 +326,7 @@ class AgentMachine:
         self._watchdog.follow_probes(now)
         self.table.early.follow(directive)
         self.table.follow_program_kind(now)
+        self._release_held_ready(now)
         if directive.phase is Phase.RUN:
             job.update_limits()
         if not self.table.begun and not job.is_over:
@@ -329,6 +338,13 @@ class AgentMachine:
         self._shutdown.leave_if_over()
         self._shutdown.leave_if_drained(now)
         return self._outbox.flush()
+
+    def _release_held_ready(self, now: float) -> None:
+        for local in list(self.slots.values()):
+            ready = local.held_ready
+            if ready is not None and local.alive and not local.is_unmodified:
+                local.held_ready = None
+                self._outbox.add(*self._handle_live_message(local, ready, -1, now))
 
     def _start_first_processes(self, now: float) -> None:
         if self._shutdown.objection:

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from ....protocol.checkpoints import SaveId
 from ....protocol.faults import ExpiredTimeout, Fault, FaultKind
 from ....protocol.log_events.faults import ObservedEvent
-from ....protocol.messages.agent_rank import Recovering, ToRank
+from ....protocol.messages.agent_rank import Ready, Recovering, ToRank
 from ....protocol.messages.controller_agent import ExitRecord, Report, SlotPhase, SlotState
 from ....protocol.messages.log_line import LogLine
 from ....protocol.names import NO_ROUND, Slot
@@ -132,6 +132,9 @@ class LocalSlot:
     """The exception after which the script has begun to clean up."""
     is_observed: bool = False
     """Whether the script's observer has reported `unwinding`, even as None."""
+    has_called_pretrain: bool = False
+    held_ready: Ready | None = None
+    """The message with which such a script waits in `pretrain()`, until the controller has ended its round."""
 
     @classmethod
     def new(cls, slot: Slot, index: int, generation: int, now: float, *, is_unmodified: bool = False) -> "LocalSlot":

@@ -82,6 +82,8 @@ class SlotTable:
                 local.change(plain=self.is_unmodified)
             elif self.is_unmodified:
                 self._outbox.add(*self.early.adopt(local, job.directive, now + job.limits.shortest_s))
+            elif local.is_unmodified and job.directive.is_attached_late:
+                self._outbox.add(*unmodified.withdraw(local))
 
     def mark_resilient(self, local: LocalSlot, now: float) -> None:
         """Handle a call of a resilient function by a process that was started as an unmodified script."""

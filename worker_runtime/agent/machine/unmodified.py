@@ -84,7 +84,8 @@ def _stop(local: LocalSlot, directive: Directive, terms: JobTerms) -> list[Actio
     if not directive.hold or not _has_process(local):
         return []
     local.stopped = directive.round
-    return local.kill("the job is stopping", hangs=False, logs=False, grace_s=terms.settings.lead_s)
+    grace_s = None if local.has_called_pretrain else terms.settings.lead_s  # such a script has nothing to save yet
+    return local.kill("the job is stopping", hangs=False, logs=False, grace_s=grace_s)
 
 
 def _retire(local: LocalSlot, why: str, *, logs: bool = True, timeout: ExpiredTimeout | None = None) -> list[Action]:
@@ -166,6 +167,17 @@ def enter(local: LocalSlot, directive: Directive, terms: JobTerms) -> list[Actio
         return []  # the process is about to be killed
     local.entering = directive.round
     return [SendToRank(local.slot, local.generation, enter_message(local, assignment, directive, terms))]
+
+
+def withdraw(local: LocalSlot) -> list[Action]:
+    """Take a script out of its round, and treat it as a process on its way to `pretrain()`. This reverses `adopt`."""
+    if local.phase is SlotPhase.RETURNED:
+        return local.report_change(plain=False, phase=SlotPhase.GONE, round=NO_ROUND, exit=local.left)
+    if not _has_process(local):
+        return []  # the slot gets a hot spare
+    local.entering = None
+    local.check_at = None
+    return local.report_change(plain=False, phase=SlotPhase.STARTING, round=NO_ROUND, port=0, step=-1)
 
 
 def _with_uncaught_exception(record: ExitRecord, unwinding: Fault | None) -> ExitRecord:

@@ -169,7 +169,8 @@ class SlotWatchdog:
             return None
         if local.is_unmodified and not local.state.pid:
             return None  # the slot only reserves a port, and `spawned` is that of its first process
-        if self._job.directive.round == NO_ROUND and not self._times_first_start:
+        directive = self._job.directive
+        if directive.round == NO_ROUND and (directive.is_attached_late or not self._times_first_start):
             return None
         return local.spawned + self._job.settings.startup_timeout
 

@@ -47,6 +47,7 @@ from typing import Any, NamedTuple
 
 from ...shared.late_imports import is_late
 from ...startup.kept_files import BEGIN_KEEPING, KEPT_CODE, names_of_script
+from ...startup.observing import watch_pretrain
 from .driver_calls import is_driver_initialized
 from .gpu_queries import INITIALISES_CUDA, GpuQueries, Initialization
 from .preloaded_files import PreloadedFiles
@@ -622,6 +623,7 @@ def _execute(target: PythonTarget) -> None:
     main_module.__dict__["__builtins__"] = builtins
     sys.modules["__main__"] = main_module
     sys.argv = ["-m" if target.is_module else target.name, *target.arguments]
+    watch_pretrain()
     if not os.environ.get("PYTHONSAFEPATH"):
         sys.path.insert(0, _first_path(target, os.getcwd()))
     try:

@@ -21,6 +21,7 @@ import trio
 
 from ....protocol.blocking import wait_for
 from ....protocol.checkpoints import RANK_IS_DYING
+from ....protocol.frameworks import MAY_ATTACH
 from ....protocol.host.children import exit_code, shared_stdin, start, zombie_exit_code
 from ....protocol.host.process_id import ProcessId, identify
 from ....protocol.host.procfs import read_table
@@ -346,7 +347,8 @@ def _with_startup_code(
         if named:
             given["PERDURE_NAMED_MODULES"] = ",".join(named)  # `sitecustomize` removes it again
         return given, True
-    if (OBSERVED in env or env.get(KEPT_CODE)) and not needs_unset_pythonpath(command, env):
+    has_startup_code = OBSERVED in env or MAY_ATTACH in env or env.get(KEPT_CODE)
+    if has_startup_code and not needs_unset_pythonpath(command, env):
         return with_sitecustomize(env, WRAPPED_STARTUP), False  # a shell or another wrapper may start Python
     return env, False
 

@@ -15,7 +15,7 @@ from ...state import wording
 from ...state.doubts import Reason
 from ...state.job_state import Death, ExitCause, JobState
 from ...state.phase import ENDING, JobPhase
-from ...state.script_errors import is_deterministic_error
+from ...state.script_errors import is_deterministic_error, uses_nvrx_client
 from . import editions, failed_imports, fixed_ranks, prologue
 
 START_FAILURES_LIMIT = 2
@@ -71,6 +71,8 @@ def _exit_cause_of(job: JobState, death: Death) -> ExitCause | None:
     if fault.kind is FaultKind.EXIT and fault.code in POLICY_CODES:
         place = POLICY_CODES.index(ExitCode(fault.code))
         return ExitCause(place, record.slot, fault.code, wording.describe(fault, death.rank))
+    if uses_nvrx_client(fault):
+        return ExitCause(_AFTER_POLICY, record.slot, ExitCode.USAGE, wording.NVRX_CLIENT)
     if job.nodes.has(record, Reason.DOUBTFUL_CHECK):  # the program may start elsewhere
         return None
     # Once a round exists, other processes have started successfully, so the program is not the cause.

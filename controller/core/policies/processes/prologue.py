@@ -9,7 +9,8 @@ the first round it is treated as under torchrun:
 3. If all ranks exit with 0, the job is complete.
 4. Each later process runs the prologue again. `startup_timeout` rises to a multiple of what the first ones have needed.
 
-A script that trains by other means becomes an unmodified one (`preview.py`).
+A script that trains by other means becomes an unmodified one (`preview.py`). The other way round, these rules apply
+from the first call of `pretrain()` in an unmodified script (`phases/late_settings.py`).
 """
 
 from collections.abc import Iterator
@@ -28,7 +29,7 @@ from ...state.job_state import Death, JobState
 from ...state.phase import JobPhase, Timer
 from ...state.prologue import ProloguePhase
 from ...state.roster import ALIVE, SlotRecord, SlotStatus
-from ...state.script_errors import is_bug_at_start
+from ...state.script_errors import is_bug_at_start, uses_nvrx_client
 from . import process_replacement
 
 MARGIN = 3.0
@@ -59,11 +60,11 @@ def review(job: JobState) -> bool:
     """Hold back the timeouts of the start while the ranks run their prologue. Return whether the job has ended."""
     preview = job.preview
     prologue = job.roster.prologue
-    if preview is None or not preview.assignments[0].agent.is_framework_detected or job.awaits_reconnection:
+    if preview is None or job.awaits_reconnection:
         return False
-    if prologue.phase is ProloguePhase.NOT_BEGUN:
-        _begin(job)
-    if prologue.phase is ProloguePhase.OVER:
+    if prologue.phase is ProloguePhase.NOT_BEGUN and preview.assignments[0].agent.is_framework_detected:
+        begin(job)
+    if not is_running(job):
         return False
     prologue.longest_s = max(prologue.longest_s, job.age_s - prologue.began_s)
     job.disarm(Timer.ENOUGH)
@@ -71,7 +72,8 @@ def review(job: JobState) -> bool:
     ranks = preview.assignments.values()
     if len(job.roster.census.of[SlotStatus.DEAD]) >= preview.size and all(map(_has_succeeded, ranks)):
         return job.end(ExitCode.COMPLETED, "all ranks have exited with code 0, without a call of pretrain()")
-    if not any(_ranks_with(job, *_UNFINISHED)) or _has_lost_rank(job):
+    is_finished = not any(_ranks_with(job, *_UNFINISHED)) and not awaits_adapter(job)
+    if is_finished or _has_lost_rank(job):
         prologue.phase = ProloguePhase.OVER
         job.arm(Timer.FORMING, job.settings.forming_timeout)
         return False
@@ -86,9 +88,18 @@ def review(job: JobState) -> bool:
     return False
 
 
-def _begin(job: JobState) -> None:
+def begin(job: JobState, *, elapsed_s: float = 0.0) -> None:
     job.roster.prologue.phase = ProloguePhase.UNTIMED
-    job.roster.prologue.began_s = job.age_s
+    job.roster.prologue.began_s = job.age_s - elapsed_s
+
+
+def awaits_adapter(job: JobState) -> bool:
+    """Whether an agent has yet to learn that the script has called `pretrain()` (`phases/late_settings.py`)."""
+    return job.script.is_attached_late and job.roster.has_any(_is_unmodified)
+
+
+def _is_unmodified(record: SlotRecord) -> bool:
+    return record.state.plain and record.standing in ALIVE
 
 
 def _has_lost_rank(job: JobState) -> bool:
@@ -105,7 +116,9 @@ def _is_final(fault: Fault) -> bool:
     """Whether an unmodified script would not be restarted after this exit either."""
     if fault.kind is not FaultKind.EXIT:
         return False
-    return fault.code in (*POLICY_CODES, *NEVER_BEGAN) or is_bug_at_start(fault.detail, everywhere=True)
+    if fault.code in (*POLICY_CODES, *NEVER_BEGAN):
+        return True
+    return is_bug_at_start(fault.detail, everywhere=True) or uses_nvrx_client(fault)
 
 
 def restart_after(job: JobState, deaths: list[Death]) -> list[Death]:
@@ -133,6 +146,9 @@ def _restart(job: JobState, cause: Death) -> None:
     assert job.preview is not None
     prologue = job.roster.prologue
     text = wording.describe(cause.fault, job.preview.rank_of[cause.record])
+    if job.script.forbids_restart:
+        job.end(ExitCode.FAILED, f"{text}; not restarting, as {job.script.forbids_restart}")
+        return
     limit = job.settings.num_in_job_restarts
     if limit is None:  # no progress can justify further ones
         limit = Settings().num_in_job_restarts or 0
@@ -148,7 +164,7 @@ def _restart(job: JobState, cause: Death) -> None:
         elif record.standing in (SlotStatus.DYING, SlotStatus.DEAD):
             record.await_generation(record.state.generation + 1)
             job.touch(record.agent)
-    _begin(job)
+    begin(job)
 
 
 def is_longer_than_allowed(job: JobState) -> bool:

@@ -254,7 +254,8 @@ def _may_need_new_processes(job: JobState) -> bool:
     if not may_replace_processes(job):
         return False
     # The first round's processes were new, so they have had this failure already.
-    repeats_first_round = streak.first_round == 0 and streak.same_step and round.resumes_from is None
+    began_with_job = streak.first_round == job.budget.first_rounds[0]
+    repeats_first_round = began_with_job and streak.same_step and round.resumes_from is None
     return not repeats_first_round and job.budget.recovery.tested_after < streak.first_round
 
 

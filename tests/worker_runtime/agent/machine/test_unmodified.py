@@ -269,6 +269,21 @@ def test_a_script_that_calls_a_resilient_function_keeps_its_rank() -> None:
     assert reported(agent.rank_message(S0, 1, Entered(0), -1, 2.1))[0].plain is False
 
 
+def test_a_script_that_calls_pretrain_waits_until_the_job_forms_again() -> None:
+    agent = running()
+    agent.note_pretrain(S0, 1)
+    assert agent.rank_message(S0, 1, Ready(port=7, has_read_rank=True), -1, 2.0) == []
+
+    ranks = (SlotAssignment(S0, 1, 0), SlotAssignment(S1, 1, 1))
+    actions = agent.directed(1, Directive(NO_ROUND, Phase.HOLD, ranks, 2, plain=False, is_attached_late=True), 3.0)
+    states = {state.slot: (state.phase, state.plain, state.pid) for state in reported(actions)}
+    assert states == {S0: (SlotPhase.AT_BARRIER, False, 1000), S1: (SlotPhase.STARTING, False, 1001)}
+    assert not of(actions, KillProcess)
+
+    (sent,) = of(agent.directed(1, Directive(1, Phase.RUN, ranks, 2, is_attached_late=True), 4.0), SendToRank)
+    assert (sent.slot, sent.message.round) == (S0, 1)
+
+
 @pytest.mark.parametrize("is_uncaught", [True, False])
 def test_a_crash_names_the_exception_that_was_ending_the_script_but_no_handled_one(is_uncaught: bool) -> None:
     agent = running()

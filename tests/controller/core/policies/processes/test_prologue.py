@@ -3,7 +3,7 @@
 import msgspec
 import pytest
 
-from perdure.controller.core.state.events import Attached, ScriptConfigured, Tick
+from perdure.controller.core.state.events import Attached, RestartRestricted, ScriptConfigured, Tick
 from perdure.controller.core.state.phase import JobPhase
 from perdure.protocol.control.script_requests import PEER_WAIT
 from perdure.protocol.exit_codes import ExitCode
@@ -72,6 +72,29 @@ def test_a_mistake_in_the_script_is_not_retried(code, stderr):
     core = started()
     core.gone("n0/1", code, stderr=stderr)
     assert core.ending[0] == code
+
+
+@pytest.mark.parametrize("is_refusal", [True, False])
+def test_a_refused_script_and_one_that_forbids_restarts_are_not_retried(is_refusal):
+    core = started()
+    core.do(RestartRestricted("n0", ends_job=True, reason="peft is a plain dict", is_refusal=is_refusal))
+    core.gone("n0/1", 1, stderr="RuntimeError: peft is a plain dict")
+    code, reason = core.ending
+    assert code == ExitCode.FAILED
+    assert "peft is a plain dict" in reason
+    assert not core.logged("program")
+
+
+NVRX = "RankMonitorClientError: FT_RANK_MONITOR_IPC_SOCKET env variable should be set in a process that is running ..."
+
+
+def test_nvrxs_own_client_is_not_retried_unless_the_script_has_handled_its_error():
+    core = started()
+    core.gone("n0/1", 1, stderr=f"{NVRX}\n[W] destroy_process_group() was not called")
+    assert core.ending[0] == ExitCode.USAGE
+    core = started()
+    core.gone("n0/1", 1, stderr=f"{NVRX}\nConnectionError: the hub is away")
+    assert core.phase is JobPhase.FORMING
 
 
 def test_a_script_that_trains_by_other_means_becomes_unmodified_without_a_warning():

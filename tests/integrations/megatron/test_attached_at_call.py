@@ -1,0 +1,73 @@
+"""Jobs whose script reaches `pretrain()` through a wrapper, so that the launcher takes them for unmodified ones."""
+
+import signal
+
+import pytest
+
+from .conftest import HERE
+from .fp8_jobs import fp8_options, states
+from .jobs import DEADLINE_S, SHORT, logged, processes, resumed_from, tracked_step
+
+pytestmark = [pytest.mark.fault, pytest.mark.xdist_group("bridge")]
+
+WRAPPER = """
+import os, runpy, sys
+with open({starts!r}, "a") as file:
+    print(os.environ["RANK"], file=file)
+sys.path.insert(0, os.path.dirname({script!r}))
+runpy.run_path({script!r}, run_name="__main__")
+"""
+NVRX_CLIENT = """
+import sys, unittest.mock
+sys.modules["httpx"] = unittest.mock.MagicMock()  # only NVRx's server needs it
+from nvidia_resiliency_ext.fault_tolerance import RankMonitorClient
+RankMonitorClient().init_workload_monitoring()
+"""
+
+
+def wrapped(folder, script):
+    """Return a script that runs `script`, and appends its RANK to the file `starts`."""
+    wrapper = folder / "wrapper.py"
+    wrapper.write_text(WRAPPER.format(script=str(HERE / script), starts=str(folder / "starts")))
+    return wrapper
+
+
+@pytest.mark.gpus(3)
+def test_bridge_is_protected_from_its_first_round_on(pretrain, plain, tmp_path):
+    given = fp8_options("bf16", train=SHORT)
+    expected = states(plain(given, script="unedited_job.py"))
+    given["faults"] = ["hold:0:2", "kill:1:5", "hold:0:7"]
+    settings = {"active_world_size": 2, "granularity": "rank", "num_in_job_restarts": 1}
+    job = pretrain(given, script=wrapped(tmp_path, "unedited_job.py"), nproc=3, **settings)
+
+    job.wait_for((job.home / "hold:0:2").exists, "the second step", DEADLINE_S)
+    assert sorted((tmp_path / "starts").read_text().split()) == ["0", "1", "4"], "each rank once, and a hot spare"
+    (job.home / "release:2").touch()
+    job.wait_for((job.home / "hold:0:7").exists, "the step of the time limit", DEADLINE_S)
+    job.agents["n0"].send_signal(signal.SIGUSR1)
+    job.wait_for(lambda: "all ranks stop after" in job.output(), "the stop", DEADLINE_S)
+    (job.home / "release:7").touch()
+    assert job.wait_end(DEADLINE_S) == 75, job.output()[-6000:]
+
+    trained = states(job)
+    assert tracked_step(job) == max(step for _, step in trained)
+    assert resumed_from(job)[1] > 0, "the script itself saves only its last step"
+    assert trained == {key: expected[key] for key in trained}
+
+
+def test_megatron_lm_restarts_in_process(pretrain, tmp_path):
+    arguments = "--train-iters 6 --inprocess-restart"
+    given = {"arguments": arguments, "enable": False, "faults": ["raise:1:4"]}
+    job = pretrain(given, script=wrapped(tmp_path, "tiny_megatron_lm.py"), observe_script=False)
+    assert job.wait_end(DEADLINE_S) == 0, job.output()[-6000:]
+    assert "has called Megatron's pretrain()" in logged(job, "program")[0]
+    assert (len(resumed_from(job)), processes(job)) == (2, 2)
+
+
+def test_nvrxs_own_client_ends_the_job_with_the_line_to_change(pretrain, tmp_path):
+    script = tmp_path / "client.py"
+    script.write_text(NVRX_CLIENT)
+    job = pretrain({}, script=script)
+    assert job.wait_end(DEADLINE_S) == 78, job.output()
+    assert "`from perdure.integrations.nvrx.fault_tolerance import RankMonitorClient`" in job.reason()
+    assert not job.log("recovered")
