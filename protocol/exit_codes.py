@@ -41,7 +41,7 @@ class ExitCode(IntEnum):
     """The state passed to `restore` does not match the checkpoint, holds values that need trust, or lacks the data
     position; or the trainer started from scratch without calling `restore`; or the state cannot be saved; or a
     restarted unmodified script has started over, and was about to overwrite its checkpoint; or a rank of Megatron
-    has built another configuration than the job's."""
+    has built another configuration than the job's; or Megatron cannot load its checkpoint with the job's options."""
     STRAGGLER = 98
     """A straggler was detected, and `on_straggler` is `stop`."""
     NOT_STORED = 99

@@ -9,7 +9,7 @@ from types import CodeType, FrameType
 
 from msgspec.structs import replace
 
-from ...protocol.error_texts import without_hints
+from ...protocol.error_texts import signs_in, without_hints
 from ...protocol.errors import PerdureError, can_read_other_checkpoint, is_permanent
 from ...protocol.faults import (
     DETAIL_LIMIT,
@@ -165,6 +165,14 @@ def _with_sticky_error(message: str, answer: DeviceAnswer | None) -> str:
 def is_peer_error(error: BaseException) -> bool:
     """Whether `error` is typical of losing another rank."""
     return blames_a_peer([base.__name__ for base in type(error).__mro__], _message(error))
+
+
+def points_to_machine(error: BaseException) -> bool:
+    """Whether the type or the text of `error` names a file, a lack of memory, a GPU, a network or another rank."""
+    if isinstance(error, OSError | MemoryError) or is_peer_error(error):
+        return True
+    text = _message(error)
+    return bool(signs_in(text)) or device_error_of(type(error).__name__, text) is not None
 
 
 def _message(error: BaseException) -> str:

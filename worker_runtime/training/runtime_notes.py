@@ -9,7 +9,7 @@ from ..identity.output_directory import is_placeholder, note_training, refusal_i
 from ..identity.record import current as current_run
 from ..rank.entry import Caller, restartable, run_in_rounds
 from ..rank.error_origin import note_data_setup_error, note_end_of_data
-from ..rank.failure import is_device_failure, is_peer_error
+from ..rank.failure import chain, is_device_failure, is_peer_error, points_to_machine
 from ..rank.round import (
     cycle_of,
     declare_boundaries,
@@ -43,6 +43,7 @@ __all__ = [
     "SkipOptions",
     "SkipRange",
     "SpareMode",
+    "chain",
     "current_run",
     "cycle_of",
     "declare_boundaries",
@@ -61,6 +62,7 @@ __all__ = [
     "note_steps_begin",
     "note_training",
     "orders_of",
+    "points_to_machine",
     "refusal_in",
     "report_added_checkpoint",
     "report_inexact_resumes",

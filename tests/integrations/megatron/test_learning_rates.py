@@ -1,17 +1,19 @@
-"""A Bridge training continues with another learning rate, and keeps its optimizer's state."""
+"""A Megatron training continues with another learning rate, and keeps its optimizer's state."""
 
+import re
 from functools import partial
 from types import SimpleNamespace
 
 import pytest
 
-from perdure.integrations.megatron.bridge.learning_rates import keep_own_rates, refuse_other_rates, take_rates
+from perdure.integrations.megatron import learning_rates
+from perdure.integrations.megatron.checkpoints.job_save import ConfigurationMismatch
 from perdure.protocol.exit_codes import ExitCode
 from perdure.protocol.patching.patches import Patches
-from perdure.worker_runtime.training.job_requests import ScriptRefused
 
 from ...faults.operator_commands import begin, outcome
 from ...suites import in_release
+from . import lm_jobs
 from .fp8_jobs import fp8_options
 from .held_jobs import holds, release, save, wait_before
 from .jobs import BRIDGES, DEADLINE_S, SHORT, options, reports, resumed_from, weights
@@ -21,6 +23,11 @@ SCRIPT = "rate_job.py"
 HIGH = 0.004
 LOW = 0.002
 """The embeddings' new rate is the former one of the other weights."""
+
+
+BRIDGE = SimpleNamespace(name="Bridge", option="checkpoint.{}".format)
+take_rates = partial(learning_rates.take_rates, framework=BRIDGE)
+refuse_other_rates = partial(learning_rates.refuse_other_rates, framework=BRIDGE)
 
 
 def group(max_lr, **fields):
@@ -61,7 +68,9 @@ def test_a_checkpoint_may_lack_a_flag_and_have_nemos_names():
 
 
 def test_another_number_of_groups_is_refused():
-    with pytest.raises(ScriptRefused, match=r"rates 0\.1, where the checkpoint has 0\.2, 0\.4.*not their number"):
+    with pytest.raises(
+        ConfigurationMismatch, match=r"rates 0\.1, where the checkpoint has 0\.2, 0\.4.*not their number"
+    ):
         take_rates([group(0.1)], [group(0.2), group(0.4)], KEYS)
 
 
@@ -75,7 +84,7 @@ def test_another_number_of_groups_is_refused():
     ],
 )
 def test_without_the_override_another_rate_is_refused_with_the_fix(built, value):
-    with pytest.raises(ScriptRefused, match=f"{value}.*only with scheduler.override_opt_param_scheduler=True: set"):
+    with pytest.raises(ConfigurationMismatch, match=f"{value}.*only with scheduler.override_opt_param_scheduler: turn"):
         refuse_other_rates(built, [group(0.4)], KEYS)
 
 
@@ -83,20 +92,30 @@ def test_a_megatron_that_matches_without_the_rates_decides_by_itself():
     assert refuse_other_rates([group(0.1)], [group(0.4)], ("wd_mult",)) is None
 
 
-def test_a_group_keeps_its_own_rate_where_bridge_would_overwrite_it():
+def test_a_group_keeps_its_own_rate_where_megatron_would_overwrite_it():
     groups = [group(0.4, default_config=True), group(0.8, min_lr=0.2, default_config=False)]
     scheduled = []
-    scheduler = SimpleNamespace(step=lambda increment: scheduled.append([each["max_lr"] for each in groups]))
 
-    def overwrite(cfg, train_state, optimizer, scheduler):
-        for each in optimizer.param_groups:
+    class Scheduler:
+        override_opt_param_scheduler = True
+        optimizer = SimpleNamespace(param_groups=groups)
+
+        def load_state_dict(self, state):
+            pass
+
+        def step(self, increment):
+            scheduled.append([each["max_lr"] for each in groups])
+
+    def load_checkpoint(scheduler):
+        scheduler.load_state_dict({})
+        for each in groups:
             each.update(max_lr=0.1, min_lr=0.01)
         scheduler.step(increment=0)
 
-    bridge = SimpleNamespace(_restore_scheduler_runtime_overrides=overwrite)
+    megatron = SimpleNamespace(load_checkpoint=load_checkpoint)
     with Patches() as patches:
-        keep_own_rates(patches, bridge)
-        bridge._restore_scheduler_runtime_overrides(None, None, SimpleNamespace(param_groups=groups), scheduler)
+        learning_rates.follow_schedule(patches, SimpleNamespace(checkpointing=megatron), Scheduler)
+        megatron.load_checkpoint(Scheduler())
     assert [each["min_lr"] for each in groups] == [0.01, 0.2]
     assert scheduled[-1] == [0.1, 0.8]
 
@@ -186,7 +205,7 @@ def test_a_later_job_needs_the_override_to_go_back_with_another_rate(pretrain, l
 
     set_rate(job.home, LOW)
     job, code = run(scheduler={"override_opt_param_scheduler": False})
-    assert code == 1, job.output()
+    assert code == ExitCode.STATE_MISMATCH, job.output()
     assert f"optimizer.lr is {LOW}, and the checkpoint has {HIGH}. Bridge accepts" in job.output().splitlines()[-1]
 
     job, code = run(checkpoint={"ckpt_step": 4})
@@ -222,3 +241,24 @@ def test_a_group_keeps_its_own_rate_through_a_restart_of_bridge_0_7(pretrain, tm
     assert resumed_from(job)[1] > 0
     assert {tuple(each["rates"]) for each in reports(job, "rates")} == {(HIGH, 2 * HIGH, HIGH)}
     assert "another learning rate" not in job.output()
+
+
+@pytest.mark.fault
+@pytest.mark.xdist_group("bridge")
+@pytest.mark.parametrize(
+    "changes", [{}, in_release({"wraps_save": True})], ids=["perdure's writer", "megatron's writer"]
+)
+def test_megatron_lm_needs_the_override_and_then_continues_with_a_lower_rate(pretrain, changes):
+    def run(arguments, code=0, faults=()):
+        common = "--save checkpoints --load checkpoints --save-interval 2 --lr-decay-style constant --log-interval 1"
+        given = {"arguments": f"{common} {arguments}", "faults": faults, **changes}
+        return lm_jobs.run(pretrain, given, code, nproc=1, standby_interval=1)
+
+    run("--exit-interval 2")
+    job = run("--lr 5e-4", ExitCode.STATE_MISMATCH)
+    assert "--lr is 0.0005, and the checkpoint has 0.001" in job.reason()
+    assert "only with --override-opt-param-scheduler" in job.reason()
+
+    job = run("--lr 5e-4 --override-opt-param-scheduler --exit-interval 4", faults=["raise:0:4"])
+    assert resumed_from(job) == [0, 2, 3]
+    assert re.findall(r"learning rate: (\S+)", job.output()) == ["5.000000E-04"] * 2

@@ -9,13 +9,11 @@ import errno
 import hashlib
 import os
 from collections.abc import Callable, Generator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager, nullcontext, suppress
 from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
-
-import torch.distributed.checkpoint
 
 from .....checkpoint_io.format.names import committed_name
 from .....checkpoint_io.restore.locate import RestoreError
@@ -35,11 +33,21 @@ from ..collectives import CannotResume, first_of_any_rank, from_rank_zero, gathe
 from ..directory import LOAD_FAILED, has_trackers, save_roots, tracked_step
 from ..fp8_pickles import accepting_delayed_scaling
 from ..framework import Framework
+from ..job_save import ConfigurationMismatch
 from ..origin import FULL_LOAD, ORIGIN, Origin, ResumeCandidate, is_evaluation
 from ..perdure_writer.saved_state import WrittenState
 from ..standbys.packing import PackedState
 from ..writer_choice import has_foreign_manager
 from .load_decision import ROLLBACK_OPTIONS, LoadDecision, is_of_other_call, judge
+from .refusals import (
+    DcpError,
+    Options,
+    load_or_refuse,
+    named_options,
+    options_beside_local,
+    options_in,
+    restored_options,
+)
 from .search import ResumeSearch
 
 LOCAL_MANAGER = "local_checkpoint_manager"
@@ -54,7 +62,6 @@ STEERED = (
     "dist_ckpt_optim_fully_reshardable",
 )
 """The options that a load changes, besides `Framework.full_load`."""
-_DcpError: type[BaseException] = vars(torch.distributed.checkpoint)["CheckpointException"]
 
 
 class DamagedCheckpoint(BaseException):
@@ -292,10 +299,25 @@ class CheckpointLoad:
 
     def run_unsteered(self, load: Callable[[], Any]) -> Any:
         """Call `load`, which loads what the user's options name, such as `ckpt_step`, and return its result."""
-        if not self._names_own_save():
-            return load()
-        with accepting_delayed_scaling():
-            return load()
+        checkpoint = self._config.checkpoint
+        root = checkpoint.load
+        loads_optimizer = checkpoint.load_optim and not checkpoint.finetune
+        if checkpoint.pretrained_checkpoint and not (root and has_trackers(Path(root))):
+            root = checkpoint.pretrained_checkpoint
+            loads_optimizer = False
+        read_options = partial(named_options, root, checkpoint)
+        with accepting_delayed_scaling() if self._names_own_save() else nullcontext():
+            return load_or_refuse(load, self._framework, read_options, loads_optimizer=loads_optimizer)
+
+    def _saved_options(self, chosen: ResumeCandidate) -> Options:
+        if chosen.root:
+            return options_in(chosen.path)
+        saved = chosen.origin
+        if saved is not None and saved.layout and not saved.is_packed:
+            return restored_options(self._round)
+        if saved is None or saved.recipe == self._origin.recipe:
+            return {}
+        return options_beside_local(self._config.checkpoint)
 
     def _names_own_save(self) -> bool:
         checkpoint = self._config.checkpoint
@@ -310,7 +332,8 @@ class CheckpointLoad:
         try:
             return load()
         except Exception as error:
-            if type(error) in (RestoreError, ScriptRefused) or is_peer_error(error) or is_device_failure(error):
+            is_judged = type(error) in (RestoreError, ScriptRefused, ConfigurationMismatch)
+            if is_judged or is_peer_error(error) or is_device_failure(error):
                 raise
             why = f"{self._framework.name} cannot load this standby checkpoint: {error!r}"
             if lacks_room(error):  # the next round may have the memory
@@ -325,13 +348,13 @@ class CheckpointLoad:
             self._offer_as_local(chosen.origin, model)
         try:
             with self._keeping_schedule(scheduler, chosen.origin), accepting_delayed_scaling():
-                return load()
+                return load_or_refuse(load, self._framework, partial(self._saved_options, chosen), loads_optimizer=True)
         except SystemExit as error:  # with code 0, on several errors in a checkpoint
             name = self._framework.name
             raise CannotResume(f"{name} has exited while it loaded step {chosen.step}; see rank 0's output") from error
-        except ScriptRefused:  # the checkpoint is not at fault
+        except (ScriptRefused, ConfigurationMismatch):  # the checkpoint is not at fault
             raise
-        except (Exception, _DcpError, DamagedCheckpoint):
+        except (Exception, DcpError, DamagedCheckpoint):
             if chosen.root:
                 with suppress(OSError):
                     (chosen.path / LOAD_FAILED).touch()
@@ -396,7 +419,7 @@ class CheckpointLoad:
 
         With `override_opt_param_scheduler`, which the recipes set, Megatron moves it to the count of consumed samples.
         That count includes skipped steps, which have not advanced the schedule. With other rates, the position stays
-        too, because Bridge alone cannot load such a checkpoint.
+        too, because Megatron alone cannot load such a checkpoint.
         """
         positions: list[int] = []
         is_same = saved is not None and (saved.attempt == self._origin.attempt or saved.recipe == self._origin.recipe)
