@@ -94,7 +94,7 @@ class SkipOptions(msgspec.Struct, frozen=True, tag="skip_options"):
 
     resumed_step, last_step: The steps that were finished before the round, and those of the whole training.
     own: The steps that the script skips by itself.
-    is_bridge: The list is an override of Bridge, and not an argument of Megatron-LM.
+    is_bridge: The list is an override of a recipe, as in Bridge, and not a command-line argument of Megatron-LM.
     has_tracker: The script has a `result_rejected_tracker_filename`, and thereby asks to skip bad batches.
     works_alone: Megatron skips correctly in this pipeline even without perdure.
     experiment: None in a job without checkpoints.

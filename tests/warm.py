@@ -186,7 +186,7 @@ def _at_import(env: Mapping[str, str]) -> dict[str, str]:
 
 def _shared_paths(env: Mapping[str, str]) -> str:
     """Return PYTHONPATH without the directories of a single test, each of which would need a template of its own."""
-    inherited = _first_environ.get("PYTHONPATH", "").split(os.pathsep)
+    inherited = [*_first_environ.get("PYTHONPATH", "").split(os.pathsep), _first_environ.get("MEGATRON_LM")]
     paths = filter(None, env.get("PYTHONPATH", "").split(os.pathsep))
     shared = (path for path in paths if path in inherited or Path(path).is_relative_to(CHECKOUT))
     return os.pathsep.join(dict.fromkeys(shared))

@@ -8,7 +8,7 @@ from ...worker_runtime import Round
 from ...worker_runtime.training.boundary.files import is_url
 from ...worker_runtime.training.script_group import ScriptGroup
 from .checkpoints.round_setup import RoundCheckpoints
-from .settings import Blocks, has_automatic_local_interval, is_enabled
+from .settings import Blocks, asks_for_reuse, has_automatic_local_interval, is_enabled
 
 
 def log_features(blocks: Blocks, round: Round, checkpoints: RoundCheckpoints | None) -> None:
@@ -32,7 +32,7 @@ def log_features(blocks: Blocks, round: Round, checkpoints: RoundCheckpoints | N
 
 def _restart_name(blocks: Blocks, round: Round) -> str:
     may_reuse = round.settings.restart_mode != "process" and not ScriptGroup.is_adopted()
-    if is_enabled(blocks, "inprocess_restart") and may_reuse:
+    if asks_for_reuse(blocks) and may_reuse:
         return "in-process restart"
     return "restart in new processes"
 

@@ -19,6 +19,7 @@ from typing import Any
 from ...protocol.patching.patches import Patches, ignored
 from ...worker_runtime import Round, RoundInterrupted
 from ...worker_runtime.rank.process_hooks import current_round
+from ...worker_runtime.resume_check.check import current_check
 from ...worker_runtime.training.boundary.phases import relaxed_setup
 from ...worker_runtime.training.job_requests import report_teardown
 from ...worker_runtime.training.last_graphs import LastGraphs
@@ -61,6 +62,8 @@ class LoopProgress:
         """Whether all ranks stop after the latest step."""
         self.must_save = False
         """Whether all ranks have to save the latest step, for a stop or for `perdure checkpoint`."""
+        self.begun_steps = 0
+        self.has_finished_step = False
         self.round = round
         self._finished_steps = finished_steps
         self._uses_sections = uses_sections or settings.calc_ft_timeouts
@@ -94,6 +97,7 @@ class LoopProgress:
         self._enter("relaxed setup", relaxed_setup(self.round, self._collective_s))
 
     def on_training_step_start(self) -> None:
+        self.begun_steps += 1
         self._leave("relaxed setup")
         if self._step is None:
             note_steps_begin()
@@ -112,6 +116,7 @@ class LoopProgress:
 
     def on_skipped_step(self) -> None:
         """Megatron reads a batch and leaves it out. A range of such steps may take longer than any timeout."""
+        current_check().note_skipped_step()
         self._report_activity()
         if "setup" in self._open:
             self._enter("setup")
@@ -170,6 +175,7 @@ class LoopProgress:
 
         before_stop: is called if the step must be saved, before the ranks learn whether a stop takes place.
         """
+        self.has_finished_step = True
         self.stops = cycle_of(self.round).end_step(step, self, before_stop)
         return self.stops
 

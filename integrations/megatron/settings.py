@@ -12,9 +12,10 @@ from collections.abc import Callable, Mapping, Sequence
 from functools import cache
 from typing import Any
 
-from ...protocol.control.script_requests import MEGATRON_BLOCKS, PEER_WAIT, SCRIPT_SAVE
+from ...protocol.control.script_requests import IN_PROCESS, MEGATRON_BLOCKS, PEER_WAIT, SCRIPT_SAVE
 from ...protocol.host.paths import absolute_path, is_same_directory
 from ...protocol.patching.patches import Patches, fields_of
+from ...protocol.reports.probes import STALL_LIMIT_S
 from ...worker_runtime import Round
 from ...worker_runtime.training.boundary.files import is_url
 from ...worker_runtime.training.job_requests import LEFT_AT_DEFAULT, refuse_script
@@ -28,7 +29,7 @@ from ...worker_runtime.training.runtime_notes import (
     run_in_rounds,
 )
 from ...worker_runtime.training.script_group import ScriptGroup
-from .protocols import CheckpointOptions, TrainOptions
+from .protocols import CheckpointOptions, Config, TrainOptions
 from .rehearsal import redirect_in_rehearsal
 
 Blocks = Mapping[str, Any]
@@ -46,15 +47,25 @@ HEARTBEAT_S = 30.0
 """The default of `heartbeat_interval`."""
 HEARTBEATS_PER_REPORT = 4
 """Step times travel with heartbeats, and a straggler is reported once it has been slow for three intervals."""
+EXPERT_TIMEOUT = "NCCL_EP_TIMEOUT_MS"
+WEEK_S = 7 * 24 * 3600
+"""Stands for a wait without a limit, because NCCL EP counts the GPU's cycles in 64 bits."""
 
 
 def is_enabled(blocks: Blocks, name: str) -> bool:
     return bool(getattr(blocks[name], WHOLE_BLOCKS[name], False))
 
 
-def in_rounds(function: Callable[[Round], None], blocks: Blocks, finalize: Sequence[Callable[[], None]]) -> None:
-    """Run the rounds of `pretrain()`, in the same processes only if Megatron's own configuration asks for that."""
-    is_in_process = is_enabled(blocks, "inprocess_restart")
+def asks_for_reuse(blocks: Blocks) -> bool:
+    """Whether the script or the launcher has turned in-process restarts on."""
+    return is_enabled(blocks, "inprocess_restart") or IN_PROCESS in os.environ
+
+
+def in_rounds(
+    function: Callable[[Round], None], blocks: Blocks, finalize: Sequence[Callable[[], None]], *, can_reuse: bool
+) -> None:
+    """Run the rounds of `pretrain()`, in the same processes only if the user asks for that."""
+    is_in_process = asks_for_reuse(blocks) and can_reuse
     if is_in_process and ScriptGroup.precedes_first_function():
         raise refuse_script(
             "the script calls init_process_group before pretrain(), but an in-process restart has to create the "
@@ -120,6 +131,24 @@ def script_settings(blocks: Blocks) -> dict[str, Any]:
 def peer_wait(dist: Any) -> dict[str, float]:
     """Return the entry for `perdure.configure` with which a rank waits for slower ones as long as under torchrun."""
     return {PEER_WAIT: max(60.0 * dist.distributed_timeout_minutes, ScriptGroup.timeout_s)}
+
+
+def raise_expert_timeout(patches: Patches, round: Round, config: Config) -> None:
+    """Keep NCCL EP from trapping while a rank waits within the job's timeouts. A trap looks like a failed GPU."""
+    if EXPERT_TIMEOUT in os.environ or EXPERT_TIMEOUT in getattr(config, "env_vars", ()):
+        return
+    settings = round.settings
+    waits_s = (
+        peer_wait(config.dist)[PEER_WAIT],
+        settings.hard_timeout,
+        settings.section_warmup_timeout,
+        settings.rank_out_of_section_timeout,
+        settings.save_timeout,
+        *settings.section_timeouts.values(),
+    )
+    timeout_s = min(2 * (max(waits_s) + STALL_LIMIT_S), WEEK_S)  # a stalled file system suspends the timeouts
+    os.environ[EXPERT_TIMEOUT] = str(int(1000 * timeout_s))
+    patches.callback(os.environ.pop, EXPERT_TIMEOUT, None)
 
 
 def _left_at_default(block: object) -> list[str]:

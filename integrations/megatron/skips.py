@@ -84,7 +84,7 @@ def skip_steps(
         resumed_step=framework.step,
         last_step=framework.last_step or 0,
         own=listed,
-        is_bridge=is_bridge,
+        is_bridge=framework.is_recipe,
         has_tracker=tracker is not None,
         works_alone=not is_mishandled or _names_its_readers(step_function),
         experiment=experiment,
@@ -155,7 +155,7 @@ def _skip_as_first_stage(original: Callable[..., None], /, *args: Any, **kwargs:
         original(*args, **kwargs)
 
 
-def _advance_loaders(given: Iterator[object] | list[Iterator[object] | None] | None) -> None:
+def _advance_loaders(given: Iterator[object] | list[Iterator[object] | None] | None, *unused: object) -> None:
     """Read a step's microbatches from the loader of each virtual stage that has one."""
     loaders = given if isinstance(given, list) else [given]
     microbatches: int = import_module("megatron.core.num_microbatches_calculator").get_num_microbatches()

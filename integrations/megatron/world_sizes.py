@@ -1,4 +1,4 @@
-"""Derives the world sizes that Bridge accepts from its parallel layout and its batch sizes.
+"""Derives the world sizes that Megatron accepts from its parallel layout and its batch sizes.
 
 The world must consist of whole model replicas, for both the dense and the expert layers. Every global batch must
 consist of whole microbatches on each replica, in training and in evaluation.
@@ -10,8 +10,10 @@ from typing import Any
 from ...protocol.control.script_requests import GROUP_SIZE
 
 
-def allowed_sizes(model: Any, train: Any, validation: Any, ddp: Any, dist: Any) -> dict[str, int]:
-    """Return the settings that limit the world size. Each argument has the fields of Bridge's block of that name."""
+def allowed_sizes(config: object) -> dict[str, int]:
+    """Return the settings that limit the world size. config: see `Framework.config`."""
+    names = ("model", "train", "validation", "ddp", "dist")
+    model, train, validation, ddp, dist = (getattr(config, name, None) for name in names)
     tensor = _size(model, "tensor_model_parallel_size")
     pipeline = _size(model, "pipeline_model_parallel_size")
     context = _size(model, "context_parallel_size")

@@ -48,6 +48,8 @@ MARKS = (
 """The entries of `ScriptSettings.values` that are not settings."""
 MEGATRON_UNTESTED = "PERDURE_MEGATRON_UNTESTED"
 """A rank has this variable only if `megatron_untested` is on. The adapter needs that before its first round."""
+IN_PROCESS = "_PERDURE_IN_PROCESS"
+"""The same for `restart_mode = "in_process"`."""
 SCRIPT_SAVE = "_PERDURE_SCRIPT_SAVE"
 """A variable that a rank has in a round whose `save` is not the launcher's."""
 PLUGIN_OVERRIDES = "_PERDURE_PLUGIN_OVERRIDES"

@@ -25,7 +25,6 @@ from ..checkpoints.origin import (
     Origin,
     ResumeCandidate,
     first_load_options,
-    is_evaluation,
     omitted_state,
     origin_of,
 )
@@ -40,15 +39,14 @@ from ..checkpoints.perdure_writer.version_checks import (
 )
 from ..checkpoints.perdure_writer.writer import PerdureWriter
 from ..checkpoints.resume.loading import WITHOUT_FILES
-from ..checkpoints.resume.verified_reads import verify_reads
 from ..checkpoints.round_setup import CallCheckpoints, RoundCheckpoints
 from ..checkpoints.standbys.eligibility import StandbySupport, has_external_loader, standby_support
 from ..checkpoints.standbys.local_save import stateful_loader
-from ..checkpoints.writer_choice import MANAGER, REQUIRED, TESTED, WriterChoice, objection_to_default
+from ..checkpoints.writer_choice import CONSENT, WriterChoice, objection_to_default, with_precision
 from ..options.kept import KEPT_OPTIONS
 from ..protocols import BridgeGlobals, Config, SaveQueue, TrainContext
 from ..tested_versions import BRIDGES
-from .energon import LOAD_LOADER, keep_loader_states
+from .energon import LOAD_LOADER, is_at_beginning, keep_loader_states
 from .fp8_scales import keeps_fp8_scales
 from .router_buffers import RouterBuffers
 from .state import STATE_SEAMS, BridgeState
@@ -88,13 +86,7 @@ WRITER_INTERNALS = Internals(
 
 def checkpoints_of(config: Config, callbacks: Any) -> CallCheckpoints:
     """Return the checkpoints of a call of `pretrain()` with this configuration and `CallbackManager`."""
-    manager = config.checkpoint.custom_manager_class
-    if manager == MANAGER:
-        choice = WriterChoice.ASKED_FOR
-    elif manager is None and not is_evaluation(config):
-        choice = WriterChoice.DEFAULT
-    else:
-        choice = WriterChoice.OTHER
+    choice = WriterChoice.of(config)
 
     def find_objection() -> str | None:
         if choice is WriterChoice.DEFAULT and (why := _objection_to_default(config, callbacks)):
@@ -133,24 +125,12 @@ def _objection_to_default(config: Config, callbacks: Any) -> str | None:
     if not is_tested_version():
         new_option = unknown_option(bridge_release(), config.checkpoint)
     return unknown_interface() or objection_to_default(
-        _with_precision(config),
+        with_precision(config, "megatron.bridge.training.mixed_precision"),
         config.checkpoint,
         new_option=new_option,
         callback=_save_callback(callbacks),
-        consent=f'; to use that writer anyway, set checkpoint.custom_manager_class = "{MANAGER}"',
+        consent=CONSENT,
     )
-
-
-def _with_precision(config: Any) -> Any:
-    """Return a view of `config` whose model has the precision that Bridge sets when it finalizes the configuration."""
-    precision = config.mixed_precision or config.model
-    if isinstance(precision, str):
-        precision = import_module("megatron.bridge.training.mixed_precision").get_mixed_precision_config(precision)
-    # A model may keep its options in a nested configuration, so its attributes are read one by one.
-    names = [path.removeprefix("model.") for path in (*REQUIRED, *TESTED) if path.startswith("model.")]
-    names.append("fp8_recipe")
-    model = {name: getattr(each, name) for each in (config.model, precision) for name in names if hasattr(each, name)}
-    return SimpleNamespace(**vars(config) | {"model": SimpleNamespace(**model)})
 
 
 class Bridge(Framework):
@@ -159,6 +139,10 @@ class Bridge(Framework):
     name = "Bridge"
     full_load = FULL_LOAD | {"load_main_params_from_ckpt": False}
     saves_after_training = False
+    loader_remedy = (
+        "make the loader skip the samples that context.state.train_state.consumed_train_samples counts in a callback's "
+        "on_data_init_start"
+    )
 
     def __init__(self, state: BridgeGlobals, callbacks: Any) -> None:
         self.config = state.cfg
@@ -166,6 +150,10 @@ class Bridge(Framework):
         self._callbacks = callbacks
         self._bridge: Any = import_module(CHECKPOINTING)
         self._router_buffers = RouterBuffers()
+
+    @property
+    def release(self) -> str:
+        return bridge_release()
 
     @property
     def step(self) -> int:
@@ -191,10 +179,8 @@ class Bridge(Framework):
             return False
         return bool(config.checkpoint.save or getattr(config.dataset, "dataloader_save", None))
 
-    def option(self, name: str, value: object = None) -> str:
-        if value is None:
-            return f"checkpoint.{name}"
-        return f"checkpoint.{name}={value}"
+    def is_at_beginning(self, loader: object) -> bool:
+        return is_at_beginning(loader)
 
     def signal_exit(self, patches: Patches) -> None:
         self.config.train.exit_signal_handler = True
@@ -277,9 +263,8 @@ class Bridge(Framework):
 
     # ---- Bridge's functions ---------------------------------------------------------------------------------------
 
-    def guard_loads(self, checkpoints: RoundCheckpoints | None, patches: Patches) -> None:
-        """Make Bridge load intact and complete weights until `patches` ends, even in a round that saves nothing."""
-        verify_reads(patches, None if checkpoints is None else checkpoints.load)
+    def keep_router_buffers(self, patches: Patches) -> None:
+        """Make Bridge load complete adapters until `patches` ends, even in a round that saves nothing."""
         if self.config.peft is not None:
             self._router_buffers.connect(patches, self.config)
 

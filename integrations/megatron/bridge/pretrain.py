@@ -1,9 +1,4 @@
-"""Runs the body of Megatron Bridge's `pretrain()` in rounds.
-
-Each round has new processes, unless the configuration enables `inprocess_restart` or the process has run an earlier
-`pretrain()`. A reused process gets a new `GlobalState`, and the configuration as the script built it. Bridge's setup
-stores the model's callbacks, the tokenizer, timers and sizes that depend on the world size in the configuration, so a
-round must not inherit it from the previous one.
+"""Finds the configuration of Megatron Bridge's `pretrain()`, and connects its hooks to a `Pretraining`.
 
 Only two functions of the `pretrain` module are replaced permanently. All other patches last for one round, so Bridge's
 other entry points run unchanged.
@@ -20,49 +15,28 @@ from typing import Any
 from ....protocol.patching.internals import Internals, members
 from ....protocol.patching.patches import PERMANENT, Patches, ignored
 from ....worker_runtime import Round
-from ....worker_runtime.training.job_requests import configure
 from ....worker_runtime.training.last_graphs import watch_graphs
 from ....worker_runtime.training.runtime_notes import take_speed_reports
-from ..after_step import AfterStep
-from ..autograd_graphs import RoundGraphs
 from ..baselines import ConfigBaseline
-from ..blend_cache import watch_blend
 from ..checkpoints.data_options import data_options
-from ..checkpoints.job_save import JobSave, use_jobs_paths
 from ..checkpoints.megatron_writer.save_workers import kill_workers, tracking_workers
-from ..checkpoints.origin import current_split, is_evaluation, recipe_digest
-from ..checkpoints.resume.external_loader import follow_external_loader
-from ..checkpoints.round_setup import RoundCheckpoints
-from ..checkpoints.writer_choice import has_foreign_manager
+from ..checkpoints.origin import current_split, recipe_digest
+from ..checkpoints.round_setup import CallCheckpoints, RoundCheckpoints
 from ..commands import SAVE_NOW
-from ..data_order import BUILD_LOADERS, Loaded, check_data_order, first_world_size
-from ..end_of_data import watch_end_of_data
-from ..features import log_features
-from ..lazy_gloo import connect_gloo_lazily
-from ..log_files import guard_progress_log
+from ..data_order import BUILD_LOADERS, Loaded, first_world_size
 from ..options.built import BuiltOptions
 from ..options.kept import KEPT_OPTIONS
 from ..options.record import Digests
 from ..overrides import complete_overrides
+from ..pretraining import Pretraining, callbacks_before, hiding_most_recent_k
 from ..progress import EVAL_HOOKS, SAVE_HOOKS, SIGNAL_HANDLER, LoopProgress, refuse_nesting
 from ..protocols import BridgeGlobals, Config
-from ..reruns import RERUNS, install_reruns
-from ..settings import (
-    adopt_job_settings,
-    first_start_time,
-    in_rounds,
-    is_enabled,
-    peer_wait,
-    script_settings,
-    set_options,
-    warn_once,
-)
+from ..reruns import RERUNS
+from ..settings import Blocks, first_start_time, warn_once
 from ..skips import skip_steps
 from ..tested_versions import BRIDGES
-from ..world_sizes import allowed_sizes, group_size
+from ..world_sizes import allowed_sizes
 from .checkpointing import CHECKPOINT_INTERNALS, Bridge, checkpoints_of
-from .energon import is_at_beginning
-from .learning_rates import follow_configured_rates
 from .warm_up import warm_up_stages
 
 TRAINING = "megatron.bridge.training"
@@ -97,10 +71,6 @@ REQUIRED = (BRIDGE, SAVE_SECTION, ASYNC_WORKERS, CHECKPOINT_INTERNALS, RERUNS)
 OPTIONAL_INTERNALS = ("_tensorboard_logger",)
 BLOCKS = ("ft", "nvrx_straggler", "inprocess_restart", "rerun_state_machine", "train", "checkpoint")
 NVLS = "NCCL_NVLS_ENABLE"
-LOADER_REMEDY = (
-    "make the loader skip the samples that context.state.train_state.consumed_train_samples counts in a callback's "
-    "on_data_init_start"
-)
 
 _hidden = Patches()
 """The fields of the configuration that are switched off between the start of `pretrain()` and `_pretrain()`."""
@@ -154,136 +124,105 @@ def _warn_of_overruled_variables(config: Config, round: Round) -> None:
             warn_once(round, text)
 
 
-def _finalize(finalize_config: Callable[[Any], None], config: Any, round: Round) -> None:
-    """Bridge refuses the job's `most_recent_k` beside the script's `save_retain_interval`, but perdure applies both."""
-    with Patches() as patches:
-        if round.settings.most_recent_k is not None and not has_foreign_manager(config.checkpoint):
-            set_options(patches, config.checkpoint, most_recent_k=-1)
-        finalize_config(config)
-
-
 def _run_resiliently(
     finalize_config: Callable[[Any], None], original: Callable[..., None], *args: Any, **kwargs: Any
 ) -> None:
     _hidden.close()
     refuse_nesting()
-    call = signature(original).bind(*args, **kwargs)
-    given = call.arguments
-    state = latest = given["state"]
-    config = state.cfg
-    first_size = first_world_size()
-    use_jobs_paths(config.checkpoint)
-    options = BuiltOptions({"": config}, config.checkpoint, first_size)
-    KEPT_OPTIONS.put_back(options)
-    blocks = {name: getattr(config, name, None) for name in BLOCKS}
-    sizes = allowed_sizes(*(getattr(config, name, None) for name in ("model", "train", "validation", "ddp", "dist")))
-    call_checkpoints = checkpoints_of(config, given.get("callback_manager"))
-    save = JobSave(config.checkpoint.save)
-    settings = script_settings(blocks) | peer_wait(config.dist) | sizes | group_size(config.model)
-    configure(settings | call_checkpoints.settings() | save.settings())
-    baseline = ConfigBaseline(config)
+    _BridgePretraining(finalize_config, original, signature(original).bind(*args, **kwargs)).run()
 
-    def forget_round() -> None:
-        nonlocal latest
-        kill_workers(getattr(latest, "async_calls_queue", None))
-        if (writer := getattr(latest, "_tensorboard_logger", None)) is not None:
+
+class _BridgePretraining(Pretraining):
+    """One call of Bridge's `_pretrain`. Each round has a new `GlobalState`."""
+
+    loop_module = f"{TRAINING}.train"
+    loaders_module = LOADERS
+
+    def __init__(
+        self, finalize_config: Callable[[Any], None], original: Callable[..., None], call: BoundArguments
+    ) -> None:
+        self._finalize_config = finalize_config
+        self._original = original
+        self._call = call
+        self._scripts_state = call.arguments["state"]
+        self._scripts_callbacks = call.arguments.get("callback_manager")
+        self._state = self._scripts_state
+        self.config = self._state.cfg
+        self.options = BuiltOptions({"": self.config}, self.config.checkpoint, first_world_size())
+
+    def _blocks(self) -> Blocks:
+        return {name: getattr(self.config, name, None) for name in BLOCKS}
+
+    def _call_checkpoints(self) -> CallCheckpoints:
+        return checkpoints_of(self.config, self._scripts_callbacks)
+
+    def _own_settings(self) -> dict[str, Any]:
+        return allowed_sizes(self.config)
+
+    def _record_baseline(self) -> None:
+        self._baseline = ConfigBaseline(self.config)
+
+    def _begin_round(self, round: Round) -> None:
+        _warn_of_overruled_variables(self.config, round)
+        self._state = type(self._scripts_state)()
+        self._callbacks = callbacks_before(_module("callbacks").CallbackManager, self._scripts_callbacks)
+
+    def _finished_steps(self) -> int:
+        return self._state.train_state.step
+
+    def _settle_options(self, round: Round) -> None:
+        config = self.config
+        KEPT_OPTIONS.settle(self.options, round, lambda: Digests(recipe_digest(config), data_options(config)))
+
+    def _connect_loop(self, progress: LoopProgress, patches: Patches) -> Bridge:
+        round = progress.round
+        _follow_loop(patches, progress, self._callbacks)
+        for event in ("on_train_step_start", "on_train_end"):
+            self._callbacks.register(event, functools.partial(log_speed_reports, round, self.blocks["nvrx_straggler"]))
+        _serve_features(patches, self.config, self._state)
+        _leave_faults_to_perdure(patches)
+        self._state.cfg = self.config
+        self._state.start_time = first_start_time(round, self.config.train, self._scripts_state.start_time)
+        self._bridge = Bridge(self._state, self._callbacks)
+        return self._bridge
+
+    def _connect_checkpoints(
+        self, progress: LoopProgress, patches: Patches, checkpoints: RoundCheckpoints | None
+    ) -> Callable[[], Loaded]:
+        bridge = self._bridge
+        config = self.config
+
+        def skip(context: object) -> None:
+            step_function = self._call.arguments.get("forward_step_func")
+            skip_steps(progress, patches, bridge, checkpoints, is_bridge=True, step_function=step_function)
+
+        def loaded() -> Loaded:
+            split = current_split(config.model, config.train)
+            return Loaded(bridge.step, bridge.last_step, config.checkpoint.load, split)
+
+        bridge.keep_router_buffers(patches)
+        self._callbacks.register("on_train_start", skip)
+        if checkpoints is not None:
+            bridge.connect(checkpoints, patches)
+        return loaded
+
+    def _train(self, round: Round, patches: Patches) -> None:
+        with hiding_most_recent_k(round, self.config.checkpoint):
+            self._finalize_config(self.config)
+        warm_up_stages(patches, round, self._state, self._callbacks)
+        call = BoundArguments(self._call.signature, self._call.arguments.copy())
+        call.arguments.update(state=self._state, callback_manager=self._callbacks)
+        self._original(*call.args, **call.kwargs)
+
+    def _forget_round(self) -> None:
+        self._end_call()
+        if (writer := getattr(self._state, "_tensorboard_logger", None)) is not None:
             writer.close()
-        latest = state
-        baseline.restore()
+        self._state = self._scripts_state
+        self._baseline.restore()
 
-    def pretrain(round: Round) -> None:
-        nonlocal latest
-        save.compare(round)
-        _warn_of_overruled_variables(config, round)
-        latest = type(state)()
-        callbacks = _callbacks_before(given.get("callback_manager"))
-        progress = LoopProgress(round, lambda: latest.train_state.step, uses_sections=is_enabled(blocks, "ft"))
-        with progress, Patches() as patches:
-            progress.relax_setup(config.dist)
-            use_jobs_paths(config.checkpoint)
-            KEPT_OPTIONS.settle(options, round, lambda: Digests(recipe_digest(config), data_options(config)))
-            adopt_job_settings(blocks, round)
-            _follow_loop(patches, progress, callbacks)
-            for event in ("on_train_step_start", "on_train_end"):
-                callbacks.register(event, functools.partial(log_speed_reports, round, blocks["nvrx_straggler"]))
-            _serve_features(patches, config, latest)
-            _leave_faults_to_perdure(patches)
-            guard_progress_log(patches, round, _module("train"), config)
-            watch_blend(patches, round, "dataset.path_to_cache")
-            connect_gloo_lazily(patches)
-            latest.cfg = config
-            latest.start_time = first_start_time(round, config.train, state.start_time)
-            bridge = Bridge(latest, callbacks)
-            if not is_evaluation(config):
-                loaded = functools.partial(_loaded, bridge)
-                check_data_order(patches, import_module(LOADERS), round, config, first_size, loaded)
-            watch_end_of_data(patches, import_module(LOADERS), bridge)
-            checkpoints = call_checkpoints.begin_round(round, bridge)
-            bridge.guard_loads(checkpoints, patches)
-            follow_configured_rates(patches, round, config)
-            step_function = given.get("forward_step_func")
-            skip = functools.partial(_skip_steps, progress, patches, bridge, checkpoints, step_function)
-            callbacks.register("on_train_start", skip)
-            if checkpoints is not None:
-                bridge.connect(checkpoints, patches)
-                modules = import_module(LOADERS), _module("train")
-                follow_external_loader(
-                    patches,
-                    round,
-                    bridge,
-                    checkpoints.load,
-                    *modules,
-                    remedy=LOADER_REMEDY,
-                    is_at_beginning=is_at_beginning,
-                )
-            AfterStep(_module("train"), bridge, progress, checkpoints).connect(patches)
-            log_features(blocks, round, checkpoints)
-            _finalize(finalize_config, config, round)
-            warm_up_stages(patches, round, latest, callbacks)
-            own = BoundArguments(call.signature, given.copy())
-            own.arguments.update(state=latest, callback_manager=callbacks)
-            original(*own.args, **own.kwargs)
-
-    try:
-        in_rounds(pretrain, blocks, [forget_round, RoundGraphs().release])
-    finally:
-        kill_workers(getattr(latest, "async_calls_queue", None))
-        KEPT_OPTIONS.end_call(options)
-
-
-def _skip_steps(
-    progress: LoopProgress,
-    patches: Patches,
-    bridge: Bridge,
-    checkpoints: RoundCheckpoints | None,
-    step_function: object,
-    context: object,
-) -> None:
-    skip_steps(progress, patches, bridge, checkpoints, is_bridge=True, step_function=step_function)
-
-
-def _loaded(bridge: Bridge) -> Loaded:
-    config = bridge.config
-    return Loaded(bridge.step, bridge.last_step, config.checkpoint.load, current_split(config.model, config.train))
-
-
-def _callbacks_before(scripts: Any) -> Any:
-    """Return a `CallbackManager` for one round, which fires its own callbacks and then the script's."""
-    base: Any = _module("callbacks").CallbackManager
-
-    class RoundCallbacks(base):
-        @property
-        def user_state(self) -> Any:
-            return scripts.user_state
-
-        def has_callbacks(self, event_name: str) -> bool:
-            return base.has_callbacks(self, event_name) or scripts.has_callbacks(event_name)
-
-        def fire(self, event_name: str, context: object) -> None:
-            base.fire(self, event_name, context)
-            scripts.fire(event_name, context)
-
-    return base() if scripts is None else RoundCallbacks()
+    def _end_call(self) -> None:
+        kill_workers(getattr(self._state, "async_calls_queue", None))
 
 
 def log_speed_reports(round: Round, block: Any, context: object) -> None:
@@ -327,7 +266,6 @@ def _follow_loop(patches: Patches, progress: LoopProgress, callbacks: Any) -> No
 def _serve_features(patches: Patches, config: Config, state: BridgeGlobals) -> None:
     """Put perdure behind the features that the configuration turns on. Raises UnsupportedVersion."""
     _switch_off(patches, config, "ft", "nvrx_straggler")
-    install_reruns(patches, config.rerun_state_machine.rerun_mode)
     if config.checkpoint.save:  # without these hooks, a long save would count as a hang
         SAVE_SECTION.require()
     if config.checkpoint.async_save:

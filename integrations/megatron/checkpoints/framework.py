@@ -31,7 +31,20 @@ class Framework(ABC):
     """The checkpoint options with which the framework loads all of a checkpoint."""
     saves_after_training: ClassVar[bool]
     """Whether the last save follows the function `train`, whose end some versions then report to no callback."""
+    loader_remedy: ClassVar[str]
+    """How the user makes an external loader continue after a resume."""
     config: Config
+    is_recipe = True
+    """Whether the user sets options in the configuration, rather than by Megatron-LM's command-line arguments."""
+    cache_option = "dataset.path_to_cache"
+    """That option, as the user writes it."""
+    unsaved_state: str | None = None
+    """What only the framework's own save stores, if that turns out during the set-up."""
+
+    @property
+    @abstractmethod
+    def release(self) -> str:
+        """The framework's name and version."""
 
     @property
     @abstractmethod
@@ -58,9 +71,15 @@ class Framework(ABC):
         """Whether the framework saves and restores an external loader that has `save_state` and `restore_state`."""
         return False
 
-    @abstractmethod
+    def is_at_beginning(self, loader: object) -> bool:
+        """Whether an external loader is known to be at the start of its data."""
+        return False
+
     def option(self, name: str, value: object = None) -> str:
         """Return a checkpoint option as the user writes it, with its value unless that is None."""
+        if value is None:
+            return f"checkpoint.{name}"
+        return f"checkpoint.{name}={value}"
 
     @abstractmethod
     def signal_exit(self, patches: Patches) -> None:

@@ -35,6 +35,7 @@ from ....worker_runtime.training.runtime_notes import (
     report_training_phase,
     risk_of,
 )
+from ....worker_runtime.training.script_group import unmodified_rounds
 from ..commands import OWN_ROLLBACK, declare_limits
 from ..protocols import CheckpointOptions, TrainContext
 from ..settings import has_automatic_local_interval, warn_of_failing_resumes, warn_once
@@ -69,6 +70,7 @@ class RoundCheckpoints:
     writer: PerdureWriter | None
     standbys: MegatronStandbys
     whole: WholeCheckpoint
+    is_loaded: bool = False
 
     def connect(self, checkpointing: object, patches: Patches) -> None:
         """Guard the saves of Megatron's module `checkpointing`. When `patches` ends, so does the round's work."""
@@ -80,6 +82,7 @@ class RoundCheckpoints:
     def finish_load(self) -> None:
         """Call this once Megatron has set up the model and the optimizer."""
         self.load.finish()
+        self.is_loaded = True
         if not self.load.is_step_chosen_by_user:
             refuse_other_options(self._round, self.load.finished_step())
         warn_of_unloadable_state(self._round, self._framework.config.model)  # Bridge has now applied `mixed_precision`
@@ -229,7 +232,7 @@ class CallCheckpoints:
         if not checkpoint.save and not has_local:
             declare_limits(round, checkpoint, {}, saves_itself=True)
             return None
-        is_restart = round.index > len(self._earlier)
+        is_restart = round.index > unmodified_rounds() + len(self._earlier)
         repeat = sum(is_same_directory(save, self._save) for save in self._earlier)
         origin = framework.origin(round, repeat=repeat, call=len(self._earlier))
         if self._local and not is_same_directory(self._local, self._local_directories[0]):

@@ -6,18 +6,27 @@ The state that a job really has decides the rest (`MegatronState.find_obstacle`)
 import os
 from collections.abc import Mapping
 from enum import Enum, auto
+from functools import partial
 from importlib import import_module
+from types import SimpleNamespace
 from typing import Any
 
 from ....protocol.control.script_requests import MEGATRON_UNTESTED
-from ....protocol.patching.patches import PERMANENT
+from ....protocol.patching.patches import PERMANENT, ignored, imported_value
 from ..protocols import CheckpointOptions, Config
+from .origin import is_evaluation
+from .perdure_writer.earlier_bridge import LM_MANAGERS, is_bridges
 from .perdure_writer.version_checks import CHECKPOINTING
 
 MANAGER = "perdure.megatron.CheckpointManager"
 BRIDGES_MANAGER = f"{CHECKPOINTING}.DefaultCheckpointManager"
-"""The value of `custom_manager_class` that opts out of perdure's writer."""
-_ALLOWLIST = "megatron.bridge.utils.instantiate_utils"
+DEFAULT_MANAGERS = (BRIDGES_MANAGER, f"{LM_MANAGERS}.DefaultCheckpointManager")
+"""The values of `custom_manager_class` that opt out of perdure's writer."""
+_ALLOWLISTS = {
+    "megatron.bridge.utils.instantiate_utils": "register_allowed_target_prefix",
+    "megatron.training.config.instantiate_utils": "target_allowlist.add_prefix",
+}
+CONSENT = f'; to use that writer anyway, set checkpoint.custom_manager_class = "{MANAGER}"'
 
 _OFF = (None, False)
 REQUIRED: dict[str, tuple[object, ...]] = {
@@ -32,6 +41,7 @@ REQUIRED: dict[str, tuple[object, ...]] = {
     "ddp.fp4_param_gather": _OFF,
     "ddp.use_megatron_fsdp": _OFF,
     "dist.use_torch_fsdp2": _OFF,
+    "ddp.reshard_after_forward": (None,),  # a recipe chooses FSDP2 by a class with this field
     "model.fp16": _OFF,
     "model.gtp_weight_remat_size": (None, 1),
     "model.expert_gtp_weight_remat_size": (None, 1),
@@ -73,16 +83,25 @@ class WriterChoice(Enum):
     OTHER = auto()
     """The framework's or its own, or the script only evaluates."""
 
+    @classmethod
+    def of(cls, config: Config) -> "WriterChoice":
+        manager = getattr(config.checkpoint, "custom_manager_class", None)
+        if manager == MANAGER:
+            return cls.ASKED_FOR
+        if manager is None and not is_evaluation(config):
+            return cls.DEFAULT
+        return cls.OTHER
+
 
 class CheckpointManager:
-    """Makes perdure write Megatron Bridge's checkpoints, and save the last finished step at a fault.
+    """Makes perdure write Megatron's checkpoints, and save the last finished step at a fault.
 
-    That is the default wherever it overrides nothing. Name this class in Bridge's configuration to use it in the other
+    That is the default wherever it overrides nothing. Name this class in the configuration to use it in the other
     cases too; see docs/megatron.md#checkpoints. Without `perdure run`, and in a configuration that perdure's writer
-    does not cover, Bridge's default manager takes its place.
+    does not cover, Megatron's default manager takes its place.
 
     Args:
-        checkpoint_config: Bridge's `CheckpointConfig`. Bridge passes it.
+        checkpoint_config: The `CheckpointConfig`. Megatron passes it.
 
     Example:
         ```python
@@ -93,21 +112,44 @@ class CheckpointManager:
     """
 
     def __new__(cls, checkpoint_config: Any) -> Any:
-        return import_module(CHECKPOINTING).DefaultCheckpointManager(checkpoint_config)  # a round wraps it
+        module = CHECKPOINTING if is_bridges(checkpoint_config) else LM_MANAGERS
+        return import_module(module).DefaultCheckpointManager(checkpoint_config)  # a round wraps it
+
+    # Megatron-LM examines the class before it calls it.
+    save = ignored
+    load = ignored
+    finalize_async_saves = ignored
 
 
 def allow_manager() -> None:
-    """Add `MANAGER` to the classes that Bridge's configuration may name."""
+    """Add `MANAGER` to the classes that a configuration may name."""
 
-    def register(module: object) -> None:
-        if allow := getattr(module, "register_allowed_target_prefix", None):
+    def register(name: str, module: object) -> None:
+        if allow := imported_value(name, _ALLOWLISTS[name]):
             allow("perdure.megatron.")
 
-    PERMANENT.when_imported(_ALLOWLIST, register)
+    for name in _ALLOWLISTS:
+        PERMANENT.when_imported(name, partial(register, name))
 
 
 def has_foreign_manager(checkpoint: CheckpointOptions) -> bool:
-    return getattr(checkpoint, "custom_manager_class", None) not in (None, MANAGER, BRIDGES_MANAGER)
+    return getattr(checkpoint, "custom_manager_class", None) not in (None, MANAGER, *DEFAULT_MANAGERS)
+
+
+def with_precision(config: Any, precisions: str) -> Any:
+    """Return a view of `config` whose model has the precision that Megatron sets when it finalizes the configuration.
+
+    precisions: the framework's module with the named precisions.
+    """
+    precision = config.mixed_precision or config.model
+    if isinstance(precision, str):
+        precision = import_module(precisions).get_mixed_precision_config(precision)
+    fields = [path.split(".") for path in (*REQUIRED, *TESTED, "model.fp8_recipe")]
+    # A model may keep its options in a nested configuration, so its attributes are read one by one.
+    names = [name for block, name in fields if block == "model"]
+    model = {name: getattr(each, name) for each in (config.model, precision) for name in names if hasattr(each, name)}
+    blocks = {block: getattr(config, block, None) for block, _ in fields}
+    return SimpleNamespace(**blocks | {"model": SimpleNamespace(**model)})
 
 
 def objection_to_default(

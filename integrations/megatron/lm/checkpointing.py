@@ -2,6 +2,9 @@
 
 Every version gets the choice of a checkpoint, the fallback from a damaged one and the safe commit. perdure's writer
 needs the configuration container, the `TrainState` and the callbacks of version 0.21.
+
+The unified Megatron-LM loads and finalizes through a public `CheckpointManager`, which `_RoundManager` wraps. Saves are
+followed in `save_checkpoint` in all versions, because scripts and their own managers call that function too.
 """
 
 import hashlib
@@ -16,6 +19,7 @@ from ....protocol.patching.patches import Patches, argument, ignored, imported_v
 from ....worker_runtime import Round
 from ....worker_runtime.training.boundary.files import is_url
 from ....worker_runtime.training.runtime_notes import timed_restore
+from ....worker_runtime.training.script_group import unmodified_rounds
 from ..checkpoints.collectives import from_rank_zero, refuse_resume
 from ..checkpoints.data_options import data_options
 from ..checkpoints.fp8_state import check_before_first_step, note_fp8_state
@@ -28,15 +32,17 @@ from ..checkpoints.origin import (
     current_element,
     current_split,
     first_load_options,
-    is_evaluation,
     omitted_state,
+    origin_of,
 )
+from ..checkpoints.origin import recipe_digest as digest_of_blocks
+from ..checkpoints.perdure_writer.earlier_bridge import LM_MANAGERS, is_unified
 from ..checkpoints.perdure_writer.saved_state import WrittenState
 from ..checkpoints.perdure_writer.version_checks import unknown_option
 from ..checkpoints.resume.loading import LOCAL_MANAGER, WITHOUT_FILES
 from ..checkpoints.round_setup import CallCheckpoints, RoundCheckpoints
 from ..checkpoints.standbys.eligibility import StandbySupport, standby_support
-from ..checkpoints.writer_choice import WriterChoice, objection_to_default
+from ..checkpoints.writer_choice import CONSENT, WriterChoice, objection_to_default, with_precision
 from ..commands import SAVE_NOW
 from ..options.kept import KEPT_OPTIONS
 from ..protocols import Config, SaveQueue, TrainContext
@@ -44,10 +50,12 @@ from ..settings import warn_of_failing_resumes, warn_once
 from ..tested_versions import CORES, NEWEST
 from .options import NEGATED, TRAINING, global_variable
 from .state import (
+    ARGUMENTS,
     CHECKPOINTING,
     GLU,
     STATE_SEAMS,
     MegatronLMState,
+    adapter_arguments,
     lm_release,
     read_true_counts,
     saved_configuration,
@@ -115,6 +123,8 @@ def checkpoints_of(config: Config, container: Any, given: Mapping[str, Any], cal
     if callbacks is not None and callbacks.has_callbacks("on_checkpoint_saved"):
         callback = "on_checkpoint_saved"
 
+    choice = WriterChoice.of(config)
+
     def find_objection() -> str | None:
         if missing := WRITER_INTERNALS.missing():
             return WRITER_INTERNALS.describe(missing[:1])
@@ -122,17 +132,26 @@ def checkpoints_of(config: Config, container: Any, given: Mapping[str, Any], cal
             return f"perdure's writer is not tested with {setup}"
         if name := _wrapped_save():
             return f"perdure's writer would save without the script's own {name}"
-        new_option = unknown_option(lm_release(), container.checkpoint)
-        return objection_to_default(config, container.checkpoint, new_option=new_option, callback=callback)
+        if choice is not WriterChoice.DEFAULT:
+            return None
+        return objection_to_default(
+            with_precision(config, f"{TRAINING}.config.mixed_precision"),
+            container.checkpoint,
+            new_option=unknown_option(lm_release(), container.checkpoint),
+            callback=callback,
+            consent=CONSENT if is_unified() else "",
+        )
 
-    choice = WriterChoice.DEFAULT
-    if is_evaluation(config):
-        choice = WriterChoice.OTHER
     if setup := _uncovered_setup(container, given):
         support = StandbySupport(f"they do not support {setup}")
     else:
         support = standby_support(config, callback=callback or _wrapped_save())
-    return CallCheckpoints(config.checkpoint, choice, find_objection, support)
+    return CallCheckpoints(config.checkpoint, choice, find_objection, support, has_peft=config.peft is not None)
+
+
+def _owner_of_save() -> Any:
+    """Return the module in which the loop looks `save_checkpoint` up."""
+    return import_module(CHECKPOINTING if is_unified() else LOOP)
 
 
 def _uncovered_setup(container: Any, given: Mapping[str, Any]) -> str | None:
@@ -148,16 +167,22 @@ def _uncovered_setup(container: Any, given: Mapping[str, Any]) -> str | None:
 
 def _wrapped_save() -> str:
     """Name a function of the loop that the script has replaced, which is how many scripts save state of their own."""
-    for name in ("save_checkpoint", SAVE_NOW):
-        function = getattr(import_module(LOOP), name, None)
-        home: str = getattr(function, "__globals__", {}).get("__name__", "")
-        if not home.startswith("megatron."):
+
+    def home(function: object) -> str:
+        return getattr(function, "__globals__", {}).get("__name__", "")
+
+    for owner, name in ((_owner_of_save(), "save_checkpoint"), (import_module(LOOP), SAVE_NOW)):
+        # Megatron-LM decorates its own function with a context manager.
+        function = inspect.unwrap(getattr(owner, name), stop=lambda each: home(each) != "contextlib")
+        if not home(function).startswith("megatron."):
             return name
     return ""
 
 
-def recipe_digest(config: Config) -> str:
+def recipe_digest(config: Config, *, is_recipe: bool) -> str:
     """Return `Origin.recipe`."""
+    if is_recipe:
+        return digest_of_blocks(config)
     recipe = repr([getattr(config.checkpoint, name, None) for name in RECIPE])
     return hashlib.sha256(recipe.encode()).hexdigest()[:16]
 
@@ -173,16 +198,27 @@ class MegatronLM(Framework):
     name = "Megatron-LM"
     full_load = FULL_LOAD | MORE_FULL_LOAD
     saves_after_training = True
+    loader_remedy = (
+        "make the dataset provider skip get_train_state().consumed_train_samples, or get_args().consumed_train_samples "
+        "before Megatron-LM 0.21"
+    )
 
-    def __init__(self, round: Round, config: Config, callbacks: Any) -> None:
+    def __init__(self, round: Round, config: Config, callbacks: Any, *, is_recipe: bool = False) -> None:
         self.config = config
+        self.cache_option = "data.dataset.path_to_cache" if is_recipe else "--data-cache-path"
+        self.is_recipe = is_recipe
         self._round = round
         self._callbacks = callbacks
         checkpoint = config.checkpoint
         if is_url(checkpoint.save) and checkpoint.non_persistent_ckpt_type == "local":
-            warn_once(round, f"no local checkpoints are written, because --save {checkpoint.save} is no directory")
+            save = self.option("save", checkpoint.save)
+            warn_once(round, f"no local checkpoints are written, because {save} is no directory")
             checkpoint.non_persistent_ckpt_type = None
             checkpoint.non_persistent_save_interval = None
+
+    @property
+    def release(self) -> str:
+        return lm_release()
 
     @property
     def step(self) -> int:
@@ -201,6 +237,8 @@ class MegatronLM(Framework):
         return consumed_validation_samples()
 
     def option(self, name: str, value: object = None) -> str:
+        if self.is_recipe:
+            return super().option(name, value)
         flag = name.replace("_", "-")
         if name in NEGATED and value is False:
             return f"--no-{flag}"
@@ -215,20 +253,22 @@ class MegatronLM(Framework):
 
     def origin(self, round: Round, *, repeat: int, call: int) -> Origin:
         checkpoint = self.config.checkpoint
-        train = self.config.train
-        options = first_load_options(checkpoint, repeat, round.settings.rollback_id)
+        attempt = f"{round.attempt_id:x}/{call}"
+        if self.is_recipe:
+            origin = origin_of(self.config, repeat, attempt, round.settings.rollback_id)
+        else:
+            origin = Origin(
+                first_load_options(checkpoint, repeat, round.settings.rollback_id),
+                attempt=attempt,
+                recipe=recipe_digest(self.config, is_recipe=False),
+                last_step=self.last_step,
+                element=current_element(),
+                split=current_split(self.config.model, self.config.train),
+                data=data_options(self.config),
+            )
         for name, full in MORE_FULL_LOAD.items():
             if getattr(checkpoint, name, full) != full:
-                options[name] = getattr(checkpoint, name)
-        origin = Origin(
-            options,
-            attempt=f"{round.attempt_id:x}/{call}",
-            recipe=recipe_digest(self.config),
-            last_step=self.last_step,
-            element=current_element(),
-            split=current_split(self.config.model, train),
-            data=data_options(self.config),
-        )
+                origin.options[name] = getattr(checkpoint, name)
         return KEPT_OPTIONS.with_first_digests(origin)
 
     def checkpoints_at_urls(self, current: Origin) -> list[ResumeCandidate]:
@@ -236,15 +276,15 @@ class MegatronLM(Framework):
         save = self.config.checkpoint.save
         if is_url(save) and current.options:
             given = ", ".join(f"{name} = {value}" for name, value in current.options.items())
-            why = f"a restart would apply {given} again: start a job with only --load {save}"
-            if self._round.index:
+            why = f"a restart would apply {given} again: start a job with only {self.option('load', save)}"
+            if self._round.index > unmodified_rounds():
                 raise refuse_resume(why)
             warn_of_failing_resumes(self._round, f"the first fault ends the job, because {why}")
         return []
 
     def written_state(self, round: Round, origin: Origin, model: list[Any]) -> WrittenState:
         common = from_rank_zero(partial(saved_configuration, round))
-        if not common:
+        if common[ARGUMENTS] is None and not is_unified():  # the unified version has its own layout
             assert round.resume is not None
             raise refuse_resume(
                 f"perdure has saved step {round.resume.step} for Bridge: to continue with Megatron-LM, start a job "
@@ -275,6 +315,7 @@ class MegatronLM(Framework):
         save(
             **{name: loop[name] for name in names},
             **{name: value for name, value in optional.items() if name in parameters},
+            **adapter_arguments(loop["model"], self.config),
             checkpointing_context=dict(WITHOUT_FILES),
             non_persistent_ckpt=True,
         )
@@ -329,10 +370,14 @@ class MegatronLM(Framework):
                 checkpoints.writer.finalize(blocking=bool(argument(original, "blocking", args, kwargs)))
 
         patches.wrap(loop, "setup_model_and_optimizer", partial(self._set_up, checkpoints))
-        patches.wrap(checkpointing, "load_checkpoint", partial(self._load, checkpoints), also_in=IMPORTERS)
-        if getattr(loop, "load_checkpoint", None) not in (None, checkpointing.load_checkpoint):  # the script's wrapper
-            patches.wrap(loop, "load_checkpoint", partial(self._load, checkpoints))
-        patches.wrap(loop, "save_checkpoint", partial(self._save, checkpoints), also_in=IMPORTERS)
+        if not is_unified():
+            patches.wrap(checkpointing, "load_checkpoint", partial(self._load, checkpoints), also_in=IMPORTERS)
+            if getattr(loop, "load_checkpoint", None) not in (
+                None,
+                checkpointing.load_checkpoint,
+            ):  # a script's wrapper
+                patches.wrap(loop, "load_checkpoint", partial(self._load, checkpoints))
+        patches.wrap(_owner_of_save(), "save_checkpoint", partial(self._save, checkpoints), also_in=IMPORTERS)
         patches.wrap(checkpointing, "cleanup_old_non_persistent_checkpoint", cleanup)
         checkpoints.connect(checkpointing, patches)
         if hasattr(checkpointing, "wandb_utils"):  # up to version 0.20
@@ -346,7 +391,7 @@ class MegatronLM(Framework):
             checkpoint.replication = False  # perdure replicates
             checkpoint.replication_jump = None
             patches.replace(import_module(LOCAL_MANAGERS), "LocalCheckpointManager", ignored)
-        if checkpoints.writer is not None:
+        if checkpoints.writer is not None and not is_unified():
             patches.wrap(import_module(ASYNC_SAVES), "maybe_finalize_async_save", finalize, also_in=IMPORTERS)
         check_before_first_step(loop, patches, self.config)
 
@@ -357,28 +402,33 @@ class MegatronLM(Framework):
         context: dict[str, Any] = argument(original, "checkpointing_context", args, kwargs)
         context.pop(LOCAL_MANAGER, None)
         context.update(load.begin())
-        load.name_source()  # Megatron-LM loads only if `load` is set
+        if self.config.peft is None:  # adapters first need their base weights, and are always followed by a load
+            load.name_source()  # Megatron-LM loads only if `load` is set
+        if is_unified():
+            self._wrap_manager(checkpoints)
         result = original(*args, **kwargs)
         checkpoints.finish_load()
         return result
+
+    def _wrap_manager(self, checkpoints: RoundCheckpoints) -> None:
+        managers = import_module(LM_MANAGERS)
+        manager: object = managers.get_checkpoint_manager()
+        if type(manager) is not managers.DefaultCheckpointManager:  # a callback may have installed it
+            self.unsaved_state = f"what {type(manager).__name__} saves"
+        managers.set_checkpoint_manager(_RoundManager(manager, checkpoints))
 
     def _load(self, checkpoints: RoundCheckpoints, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         # While Megatron-LM builds the model, it may load a teacher or the base weights of adapters.
         has_other_source = "load_dir" in kwargs or kwargs.get("load_arg", "load") != "load"
         if has_other_source:
             return original(*args, **kwargs)
-        if not checkpoints.load.is_pending:
-            return checkpoints.load.run_unsteered(partial(original, *args, **kwargs))
         has_optimizer = argument(original, "optimizer", args, kwargs) is not None
         is_resume = has_optimizer or kwargs.get("checkpointing_context") is not None
-        if not is_resume:
+        if checkpoints.load.is_pending and not is_resume:
             return original(*args, **kwargs)
         model = argument(original, "ddp_model", args, kwargs)
         scheduler = argument(original, "opt_param_scheduler", args, kwargs)
-        with timed_restore(), Patches() as patches:
-            if hasattr(import_module(CHECKPOINTING), "read_train_state"):
-                patches.wrap(import_module(CHECKPOINTING), "read_train_state", read_true_counts)
-            return checkpoints.load.run(partial(original, *args, **kwargs), model, scheduler)
+        return _run_load(checkpoints, partial(original, *args, **kwargs), model, scheduler)
 
     def _save_resumed_last_step(self, checkpoints: RoundCheckpoints, context: Any) -> None:
         """Save the last step if the round has resumed from a non-persistent checkpoint of it.
@@ -409,7 +459,8 @@ class MegatronLM(Framework):
         is_persistent = not given.get("non_persistent_ckpt")
         # Conversions, upcycling and a script's exports save elsewhere, or only a part of the state.
         is_for_resume = saves.is_own_directory(checkpoint.save) and given["optimizer"] is not None
-        is_for_resume &= not any(given.get(name) for name in ("save", "ckpt_format", "release", "adapter_key_filter"))
+        is_for_resume &= not any(given.get(name) for name in ("save", "ckpt_format", "release"))
+        is_for_resume &= (given.get("adapter_key_filter") is None) == (self.config.peft is None)
         if is_for_resume and writer is not None and writer.is_active and given["iteration"] == self.step:
             writer.save(is_persistent=is_persistent)
             return
@@ -434,3 +485,32 @@ class MegatronLM(Framework):
                 is_for_resume=True,
                 after_commit=after_commit,
             )
+
+
+def _run_load(checkpoints: RoundCheckpoints, load: Callable[[], Any], model: list[Any], scheduler: Any) -> Any:
+    """Call `load`, which loads the training's state, and return its result."""
+    if not checkpoints.load.is_pending:
+        return checkpoints.load.run_unsteered(load)
+    with timed_restore(), Patches() as patches:
+        if hasattr(import_module(CHECKPOINTING), "read_train_state"):
+            patches.wrap(import_module(CHECKPOINTING), "read_train_state", read_true_counts)
+        return checkpoints.load.run(load, model, scheduler)
+
+
+class _RoundManager:
+    """Implements the unified Megatron-LM's `CheckpointManager` around the default one, or the script's own."""
+
+    def __init__(self, inner: Any, checkpoints: RoundCheckpoints) -> None:
+        self._inner = inner
+        self._checkpoints = checkpoints
+
+    def __getattr__(self, name: str) -> object:
+        return getattr(self._inner, name)
+
+    def load(self, ctx: Any) -> tuple[int, int]:
+        return _run_load(self._checkpoints, partial(self._inner.load, ctx), ctx.model, ctx.opt_param_scheduler)
+
+    def finalize_async_saves(self, blocking: bool = False, **kwargs: object) -> None:
+        self._inner.finalize_async_saves(blocking=blocking, **kwargs)
+        if self._checkpoints.writer is not None:
+            self._checkpoints.writer.finalize(blocking=blocking)

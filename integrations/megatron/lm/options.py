@@ -1,15 +1,17 @@
-"""Reads and writes Megatron-LM's options, wherever the installed version keeps them.
+"""Reads and writes Megatron-LM's options, wherever the installed version and the script keep them.
 
-Megatron-LM is moving its options from flat arguments into blocks like Bridge's. Recent versions have both, and each
-version reads some options from one and some from the other.
+A recipe has only a configuration container, whose blocks are like Bridge's. A command-line script has flat arguments
+too, and each version reads some options from the arguments and some from the container.
 """
 
 from argparse import ArgumentParser
-from functools import cache
+from functools import cache, reduce
 from importlib import import_module
 from types import SimpleNamespace
 from typing import Any, cast
 
+from ....protocol.patching.patches import fields_of
+from ..data_order import first_world_size
 from ..options.built import BuiltOptions
 from ..options.kept import KEPT_OPTIONS
 from ..options.selection import ARGUMENTS, EARLY, EARLY_FIELDS, OTHER_GROUPS
@@ -25,6 +27,8 @@ SAME_BLOCKS = (
     *("ddp", "dist", "rng", "logger"),
 )
 """The blocks that have the same name in both frameworks."""
+PLACES = {"model": "model.transformer", "dataset": "data.dataloader", "ft": "fault_tolerance"}
+"""Where the container has Bridge's other blocks."""
 
 _early_arguments = SimpleNamespace()
 """See `EARLY`. Empty unless the script has validated its arguments."""
@@ -55,20 +59,45 @@ class MegatronOptions:
             setattr(self._args, RENAMED.get(name, name), value)
 
 
+class _Blocks:
+    """The container's blocks by Bridge's names. Each use looks them up, because Megatron's set-up replaces some."""
+
+    def __init__(self, args: object, container: object) -> None:
+        self._args = args
+        self._container = container
+
+    def __getattr__(self, name: str) -> Any:
+        if name == "peft":
+            return self._find("model.peft")
+        if name == "mixed_precision":
+            return self._find(name)
+        if name not in SAME_BLOCKS and name not in PLACES:
+            raise AttributeError(name)
+        block = self._find(PLACES.get(name, name))
+        if self._args is not None:
+            return MegatronOptions(self._args, block)
+        if name == "dataset":  # a copy, because the adapter only reads this block
+            dataset = self._find("data.dataset") or SimpleNamespace()
+            return SimpleNamespace(**fields_of(dataset) | fields_of(block))
+        return block
+
+    def _find(self, path: str) -> Any:
+        """Before 0.21, the container lacks some blocks."""
+        return reduce(lambda owner, name: getattr(owner, name, None), path.split("."), self._container)
+
+
 def as_bridge_config(args: object, container: object) -> Config:
-    """Return views with the blocks of Bridge's `ConfigContainer`. Before 0.21, `container` lacks some blocks."""
-    blocks = {name: getattr(container, name, None) for name in SAME_BLOCKS}
-    blocks["model"] = getattr(getattr(container, "model", None), "transformer", None)
-    blocks["dataset"] = getattr(getattr(container, "data", None), "dataloader", None)
-    blocks["ft"] = getattr(container, "fault_tolerance", None)
-    views = {name: MegatronOptions(args, block) for name, block in blocks.items()}
-    return cast(Config, SimpleNamespace(peft=None, **views))
+    """Return a view with the blocks of Bridge's `ConfigContainer`. args: None for a recipe."""
+    return cast(Config, _Blocks(args, container))
 
 
 def built_options(args: Any, container: object) -> BuiltOptions:
     """Return the options that the job keeps. args: validated, so that the values derived there are put back too."""
+    checkpoint = as_bridge_config(args, container).checkpoint
+    if args is None:
+        return BuiltOptions({"": container}, checkpoint, first_world_size())
     roots = {f"{EARLY}.": _early_arguments, f"{ARGUMENTS}.": args, "": container}
-    return BuiltOptions(roots, as_bridge_config(args, container).checkpoint, args.world_size, _other_arguments())
+    return BuiltOptions(roots, checkpoint, args.world_size, _other_arguments())
 
 
 def put_back_early(args: Any) -> None:

@@ -1,12 +1,8 @@
-"""Runs Megatron-LM's `pretrain()` in rounds.
+"""Finds the configuration of Megatron-LM's `pretrain()`, and connects its hooks to a `Pretraining`.
 
-Each round has new processes, unless the script has `--inprocess-restart` or the process has run an earlier
-`pretrain()`. A reused process begins with the arguments, the configuration and the global variables that Megatron-LM
-had when the script called `pretrain()`.
-
-The script parses the command line first and derives its configuration from the result, so the world size is fixed.
-Before version 0.21 the script also creates Megatron-LM's timers and loggers, which a round cannot create again, so no
-process is reused.
+A *recipe* has only a configuration container, and `megatron.training.api.pretrain` passes that on. A *command-line
+script* parses its arguments first and derives the container from them, so its world size is fixed. Before version 0.21
+it also creates Megatron-LM's timers and loggers, which a round cannot create again, so no process is reused.
 
 Bridge imports `megatron.training` too. So only the entry points are replaced permanently, and all other patches last
 for one round.
@@ -25,38 +21,30 @@ from typing import Any
 from ....protocol.patching.internals import Internals
 from ....protocol.patching.patches import PERMANENT, Call, Patches, fields_of, ignored
 from ....worker_runtime import Round
-from ....worker_runtime.training.job_requests import configure, decline_warm_up, report_detail
+from ....worker_runtime.training.job_requests import decline_warm_up, report_detail
 from ....worker_runtime.training.last_graphs import watch_graphs
 from ....worker_runtime.training.runtime_notes import current_run, request_relaunch
-from ..after_step import AfterStep
-from ..autograd_graphs import RoundGraphs
 from ..baselines import ConfigBaseline, GlobalsBaseline
-from ..blend_cache import watch_blend
 from ..checkpoints.collectives import from_rank_zero
 from ..checkpoints.data_options import data_options
-from ..checkpoints.job_save import ConfigurationMismatch, JobSave, use_jobs_paths
+from ..checkpoints.job_save import ConfigurationMismatch
 from ..checkpoints.megatron_writer.save_workers import kill_workers, schedule_async_save, tracking_workers
 from ..checkpoints.origin import BatchSplit, current_split, split_of
-from ..checkpoints.resume.external_loader import follow_external_loader
-from ..checkpoints.resume.verified_reads import verify_reads
+from ..checkpoints.perdure_writer.earlier_bridge import is_unified
 from ..checkpoints.round_setup import CallCheckpoints, RoundCheckpoints
 from ..commands import LIVE_SETTINGS, SAVE_NOW, declare_limits
-from ..data_order import BUILD_LOADERS, Loaded, check_data_order, first_world_size
-from ..end_of_data import watch_end_of_data
-from ..features import log_features
-from ..lazy_gloo import connect_gloo_lazily
-from ..log_files import guard_progress_log
-from ..options.built import BuiltOptions
+from ..data_order import BUILD_LOADERS, Loaded
 from ..options.kept import KEPT_OPTIONS
 from ..options.record import Digests
 from ..options.selection import ARGUMENTS, EARLY, EARLY_FIELDS
+from ..pretraining import Pretraining, callbacks_before, hiding_most_recent_k
 from ..progress import EVAL_HOOKS, SAVE_HOOKS, SIGNAL_HANDLER, STEP_HOOKS, LoopProgress, refuse_nesting
 from ..protocols import Config
-from ..reruns import RERUNS, install_reruns
-from ..settings import Blocks, adopt_job_settings, first_start_time, in_rounds, is_enabled, peer_wait, script_settings
+from ..reruns import RERUNS
+from ..settings import Blocks, first_start_time, is_enabled
 from ..skips import skip_steps
 from ..tested_versions import CORES, RUN_UNMODIFIED, refuse_pretrain
-from ..world_sizes import group_size
+from ..world_sizes import allowed_sizes
 from .checkpointing import CHECKPOINT_INTERNALS, MegatronLM, checkpoints_of, is_frozen, recipe_digest
 from .options import TRAINING, as_bridge_config, built_options, global_variable, put_back_early
 from .steps import finished_steps, last_step
@@ -87,10 +75,6 @@ REQUIRED = (MEGATRON_LM, CHECKPOINT_INTERNALS, RERUNS)
 """All that a round may require, depending on the options."""
 OPTIONAL_INTERNALS = ("_GLOBAL_TRAIN_STATE", "_TRAIN_START_TIME")
 EVERYWHERE = ("megatron", "__main__")
-LOADER_REMEDY = (
-    "make the dataset provider skip get_train_state().consumed_train_samples, or get_args().consumed_train_samples "
-    "before Megatron-LM 0.21"
-)
 
 
 def _module(name: str) -> Any:
@@ -140,196 +124,170 @@ def _remove_wrapper(module: object) -> None:
 def _run_resiliently(original: Callable[..., None], *args: Any, **kwargs: Any) -> None:
     refuse_nesting()
     MEGATRON_LM.require()
-    if global_variable("_GLOBAL_ARGS") is None:
+    if global_variable("_GLOBAL_ARGS") is None and not is_unified():
         refuse_pretrain(
-            "the script calls pretrain() without Megatron-LM's global arguments, which perdure's adapter needs: call "
+            "the script calls pretrain() without the global arguments, which this version of Megatron-LM needs: call "
             f"parse_and_validate_args() first, or {RUN_UNMODIFIED}"
         )
     if (handler := global_variable("_GLOBAL_SIGNAL_HANDLER")) is not None:
         handler.release()  # some versions install it while the script parses its arguments
-    call = _Pretraining(original, signature(original).bind(*args, **kwargs))
-    configure(call.settings)
-
-    def pretrain(round: Round) -> None:
-        if round.settings.warm_up_stages:
-            decline_warm_up(round.rank, "it needs Megatron Bridge, and the script uses Megatron-LM")
-        call.run(round)
-
-    try:
-        in_rounds(pretrain, call.blocks, [call.forget_round, RoundGraphs().release])
-    finally:
-        _forget_saves()
-        call.adopt_rank_variable()
-        KEPT_OPTIONS.end_call(call.options)
+    _MegatronLMPretraining(original, signature(original).bind(*args, **kwargs)).run()
 
 
-class _Pretraining:
-    """One call of Megatron-LM's `pretrain()`.
+class _MegatronLMPretraining(Pretraining):
+    """One call of Megatron-LM's `pretrain()`. Each round begins with the global variables that the call has found."""
 
-    Attributes:
-        settings: The argument for `perdure.configure`.
-        blocks: The script's configuration.
-        options: The options that the job keeps.
-    """
+    loop_module = f"{TRAINING}.training"
+    loaders_module = loop_module
 
     def __init__(self, original: Callable[..., None], call: BoundArguments) -> None:
         self._original = original
         self._call = call
         given = call.arguments
         self._args = global_variable("_GLOBAL_ARGS")
+        """None for a recipe."""
         self._container = next((value for value in given.values() if hasattr(value, "rerun_state_machine")), None)
-        self._callbacks: Any = None
-        """The script's `CallbackManager`; None in a version without callbacks."""
+        self._has_early_objects = global_variable("_GLOBAL_TIMERS") is not None
+        """The script has created the timers, the tokenizer and the calculator of microbatches."""
+        self._scripts_callbacks: Any = None
+        """None in a version without callbacks."""
         self._context_fields: dict[str, Any] = {}
-        if "callbacks" in signature(original).parameters:
-            self._callbacks = _module("callbacks").normalize_callbacks(given.get("callbacks"))
-            self._context_fields = fields_of(self._callbacks.callback_context)
-        config = as_bridge_config(self._args, self._container)
-        use_jobs_paths(config.checkpoint)
+        if "callbacks" in call.signature.parameters:
+            self._scripts_callbacks = _module("callbacks").normalize_callbacks(given.get("callbacks"))
+            self._context_fields = fields_of(self._scripts_callbacks.callback_context)
+        self.config = as_bridge_config(self._args, self._container)
         self.options = built_options(self._args, self._container)
-        KEPT_OPTIONS.put_back(self.options)
-        blocks = _blocks(self._args, config)
-        self.blocks = blocks
-        self._first_size = first_world_size()
-        self._save = JobSave(config.checkpoint.save)
-        self.settings = script_settings(blocks) | self._save.settings()
-        self.settings |= dict.fromkeys(("world_size_multiple_of", "world_size_divisor_of"), self._args.world_size)
-        self.settings |= peer_wait(config.dist) | group_size(config.model)
-        self._call_checkpoints: CallCheckpoints | None = None
-        if not is_frozen(config):
-            self._call_checkpoints = checkpoints_of(config, self._container, given, self._callbacks)
-            self.settings |= self._call_checkpoints.settings()
-        if global_variable("_GLOBAL_TIMERS") is not None:
-            self.settings["restart_mode"] = "process"
+
+    def _blocks(self) -> Blocks:
+        config = self.config
+        blocks: dict[str, Any] = {"ft": None, "nvrx_straggler": None, "inprocess_restart": None}
+        if config.ft.enable_ft_package:
+            blocks["ft"] = SimpleNamespace(enable_ft_package=True, calc_ft_timeouts=config.ft.calc_ft_timeouts)
+        if getattr(self._args, "inprocess_restart", False):
+            prefix = "inprocess_"
+            arguments = fields_of(self._args).items()
+            restart = {name.removeprefix(prefix): value for name, value in arguments if name.startswith(prefix)}
+            restart["enabled"] = restart.pop("restart")
+            blocks["inprocess_restart"] = SimpleNamespace(**restart)
+        return blocks | {name: getattr(config, name) for name in ("rerun_state_machine", "train", "checkpoint")}
+
+    def _call_checkpoints(self) -> CallCheckpoints | None:
+        self._was_async = self.config.checkpoint.async_save
+        if is_frozen(self.config):
+            return None
+        return checkpoints_of(self.config, self._container, self._call.arguments, self._scripts_callbacks)
+
+    def _own_settings(self) -> dict[str, Any]:
+        settings: dict[str, Any] = {}
+        if self._args is None and self.config.train.global_batch_size:  # otherwise the batch follows the world
+            settings |= allowed_sizes(self.config)
+        else:
+            settings |= dict.fromkeys(("world_size_multiple_of", "world_size_divisor_of"), self.options.world_size)
+        if self._has_early_objects:
+            settings["restart_mode"] = "process"
+        return settings
+
+    def _record_baseline(self) -> None:
         self._baselines = GlobalsBaseline(TRAINING), ConfigBaseline(self._container)
 
-    def run(self, round: Round) -> None:
-        self._restore()  # `resets.py` has cleared the arguments and the configuration
-        self._save.compare(round)
-        call = BoundArguments(self._call.signature, self._call.arguments.copy())
-        callbacks = None
-        if self._callbacks is not None:
-            callbacks = _callbacks_before(self._callbacks)
-            call.arguments["callbacks"] = callbacks
-        progress = LoopProgress(round, finished_steps, uses_sections=is_enabled(self.blocks, "ft"))
-        with progress, Patches() as patches:
-            _adopt_rank(as_bridge_config(self._args, self._container).dist, round)
-            self._adopt(round, progress, patches, callbacks)
-            self._original(*call.args, **call.kwargs)
+    def _can_reuse_process(self) -> bool:
+        return not self._has_early_objects
 
-    def forget_round(self) -> None:
+    def _begin_round(self, round: Round) -> None:
+        if round.settings.warm_up_stages:
+            decline_warm_up(round.rank, "it needs Megatron Bridge, and the script uses Megatron-LM")
+        self._restore()  # `resets.py` has cleared the arguments and the configuration
+        self._adopt_rank(round)
+        self._callbacks = None
+        if self._scripts_callbacks is not None:
+            self._callbacks = callbacks_before(_module("callbacks").CallbackManager, self._scripts_callbacks)
+
+    def _adopt_rank(self, round: Round) -> None:
+        """Update the options that the script has built before this process had a rank."""
+        options = self.config.dist
+        options.local_rank = round.local_rank
+        if self._args is None:
+            return
+        if options.world_size != round.world_size:
+            raise RuntimeError(
+                f"the script parsed its arguments for {options.world_size} ranks, but this round has "
+                f"{round.world_size}: pass --active-world-size to the launcher, and no lower --min-world-size"
+            )
+        options.rank = round.rank
+
+    def _finished_steps(self) -> int:
+        return finished_steps()
+
+    def _settle_options(self, round: Round) -> None:
+        """Raises ConfigurationMismatch if Megatron-LM has already used another value than the job's."""
+        config = self.config
+
+        def digests() -> Digests:
+            return Digests(recipe_digest(config, is_recipe=self._args is None), data_options(config))
+
+        KEPT_OPTIONS.settle(self.options, round, digests)
+        if not self._has_early_objects:
+            return
+        arguments = (name for name in self.options.replaced if name.startswith((ARGUMENTS, EARLY)))
+        if names := list(filter(EARLY_FIELDS.search, arguments)):
+            raise ConfigurationMismatch(
+                f"the script of rank {round.rank} has set Megatron-LM up with another {', '.join(names)} than the job "
+                "began with. Undo the edit, or launch the job again to apply it"
+            )
+
+    def _connect_loop(self, progress: LoopProgress, patches: Patches) -> MegatronLM:
+        round = progress.round
+        config = self.config
+        handler = _module("dist_signal_handler").DistributedSignalHandler
+        progress.connect(patches, _module("ft_integration"), (*HOOKS, "shutdown"), handler)
+        if getattr(config.train, "step_batch_size_schedule", None):
+            patches.enter_context(_relaunching(patches, round))
+        injector = getattr(config.ft, "fault_injector", None) or self._args
+        if getattr(injector, "fault_injector_fault_delay", None) is not None:
+            _inject_once(patches, round)
+        _keep_start_time(patches, round, config)
+        _serve_features(patches, self.blocks)
+        if config.checkpoint.async_save and not self._was_async:  # the launcher has turned it on
+            config.checkpoint.use_persistent_ckpt_worker = True  # Megatron-LM requires that
+        if hasattr(self._container, "validate"):
+            hiding = functools.partial(hiding_most_recent_k, round, config.checkpoint)
+            patches.inside(type(self._container), "validate", hiding)
+        self._megatron = MegatronLM(round, config, self._callbacks, is_recipe=self._args is None)
+        return self._megatron
+
+    def _connect_checkpoints(
+        self, progress: LoopProgress, patches: Patches, checkpoints: RoundCheckpoints | None
+    ) -> Callable[[], Loaded]:
+        skip = functools.partial(skip_steps, progress, patches, self._megatron, checkpoints, is_bridge=False)
+        patches.before(_module("training"), "train", skip)
+        if checkpoints is not None:
+            self._megatron.connect(checkpoints, patches)
+        elif is_frozen(self.config):
+            _leave_saves_alone(patches, progress.round, self.config)
+        return _follow_load(patches, self.config, checkpoints)
+
+    def _train(self, round: Round, patches: Patches) -> None:
+        call = BoundArguments(self._call.signature, self._call.arguments.copy())
+        if self._callbacks is not None:
+            call.arguments["callbacks"] = self._callbacks
+        self._original(*call.args, **call.kwargs)
+
+    def _forget_round(self) -> None:
         _forget_saves()
         self._restore()
-
-    def adopt_rank_variable(self) -> None:
-        """Keep a hot spare from passing for the rank with which it has parsed its arguments."""
-        if "RANK" in os.environ:
-            as_bridge_config(self._args, self._container).dist.rank = int(os.environ["RANK"])
 
     def _restore(self) -> None:
         """Drop the last round's model, to which the configuration and the callbacks' context refer."""
         for baseline in self._baselines:
             baseline.restore()
         for name, value in self._context_fields.items():
-            setattr(self._callbacks.callback_context, name, value)
+            setattr(self._scripts_callbacks.callback_context, name, value)
 
-    def _adopt(self, round: Round, progress: LoopProgress, patches: Patches, callbacks: Any) -> None:
-        """Write the job's settings into Megatron's options, and patch what the features in use need."""
-        args = self._args
-        config = as_bridge_config(args, self._container)
-        blocks = _blocks(args, config)
-        was_async = config.checkpoint.async_save
-        progress.relax_setup(config.dist)
-        use_jobs_paths(config.checkpoint)
-        _settle_options(self.options, config, round)
-        adopt_job_settings(blocks, round)
-        handler = _module("dist_signal_handler").DistributedSignalHandler
-        progress.connect(patches, _module("ft_integration"), (*HOOKS, "shutdown"), handler)
-        if getattr(config.train, "step_batch_size_schedule", None):
-            patches.enter_context(_relaunching(patches, round))
-        if getattr(args, "fault_injector_fault_delay", None) is not None:
-            _inject_once(patches, round)
-        _keep_start_time(patches, round, config)
-        _serve_features(patches, blocks)
-        guard_progress_log(patches, round, _module("training"), config)
-        watch_blend(patches, round, "--data-cache-path")
-        connect_gloo_lazily(patches)
-        if config.checkpoint.async_save and not was_async:  # the launcher has turned it on
-            config.checkpoint.use_persistent_ckpt_worker = True  # Megatron-LM requires that
-        megatron = MegatronLM(round, config, callbacks)
-        checkpoints = None
-        if self._call_checkpoints is None:
-            _leave_saves_alone(patches, round, config)
-        else:
-            checkpoints = self._call_checkpoints.begin_round(round, megatron)
-        verify_reads(patches, None if checkpoints is None else checkpoints.load)
-        skip = functools.partial(skip_steps, progress, patches, megatron, checkpoints, is_bridge=False)
-        patches.before(_module("training"), "train", skip)
-        if checkpoints is not None:
-            megatron.connect(checkpoints, patches)
-            training = _module("training")
-            follow_external_loader(patches, round, megatron, checkpoints.load, training, training, remedy=LOADER_REMEDY)
-        AfterStep(_module("training"), megatron, progress, checkpoints).connect(patches)
-        log_features(blocks, round, checkpoints)
-        watch_end_of_data(patches, _module("training"), megatron)
-        loaded = _follow_load(patches, config, checkpoints)
-        check_data_order(patches, _module("training"), round, config, self._first_size, loaded)
-
-
-def _settle_options(options: BuiltOptions, config: Config, round: Round) -> None:
-    """Give this rank the job's options. Raises ConfigurationMismatch if Megatron-LM has already used another value."""
-    KEPT_OPTIONS.settle(options, round, lambda: Digests(recipe_digest(config), data_options(config)))
-    if global_variable("_GLOBAL_TIMERS") is None:  # the script has built none of Megatron-LM's objects
-        return
-    arguments = (name for name in options.replaced if name.startswith((ARGUMENTS, EARLY)))
-    if names := list(filter(EARLY_FIELDS.search, arguments)):
-        raise ConfigurationMismatch(
-            f"the script of rank {round.rank} has set Megatron-LM up with another {', '.join(names)} than the job "
-            "began with. Undo the edit, or launch the job again to apply it"
-        )
-
-
-def _blocks(args: Any, config: Config) -> Blocks:
-    """Return the blocks of Bridge's configuration that the job's settings concern."""
-    prefix = "inprocess_"
-    restart = {name.removeprefix(prefix): value for name, value in fields_of(args).items() if name.startswith(prefix)}
-    restart["enabled"] = restart.pop("restart", False)
-    blocks: dict[str, Any] = {"ft": None, "nvrx_straggler": None, "inprocess_restart": None}
-    if config.ft.enable_ft_package:
-        blocks["ft"] = SimpleNamespace(enable_ft_package=True, calc_ft_timeouts=config.ft.calc_ft_timeouts)
-    if restart["enabled"]:
-        blocks["inprocess_restart"] = SimpleNamespace(**restart)
-    return blocks | {name: getattr(config, name) for name in ("rerun_state_machine", "train", "checkpoint")}
-
-
-def _adopt_rank(options: Any, round: Round) -> None:
-    """Update arguments that the script has parsed before this process had a rank."""
-    if options.world_size != round.world_size:
-        raise RuntimeError(
-            f"the script parsed its arguments for {options.world_size} ranks, but this round has {round.world_size}: "
-            "pass --active-world-size to the launcher, and no lower --min-world-size"
-        )
-    options.rank = round.rank
-    options.local_rank = round.local_rank
-
-
-def _callbacks_before(scripts: Any) -> Any:
-    """Return a `CallbackManager` for one round, which triggers its own callbacks and then the script's."""
-    base: Any = _module("callbacks").CallbackManager
-
-    class RoundCallbacks(base):
-        @property
-        def callback_context(self) -> Any:
-            return scripts.callback_context
-
-        def has_callbacks(self, event_name: str) -> bool:
-            return base.has_callbacks(self, event_name) or scripts.has_callbacks(event_name)
-
-        def trigger(self, event_name: str) -> None:
-            base.trigger(self, event_name)
-            scripts.trigger(event_name)
-
-    return RoundCallbacks()
+    def _end_call(self) -> None:
+        _forget_saves()
+        # A hot spare must not pass for the rank with which it has parsed its arguments.
+        if self._args is not None and "RANK" in os.environ:
+            self.config.dist.rank = int(os.environ["RANK"])
 
 
 @contextmanager
@@ -386,7 +344,6 @@ def _serve_features(patches: Patches, blocks: Blocks) -> None:
     """Put perdure behind the features that the options turn on. Raises UnsupportedVersion."""
     fault_tolerance = _module("ft_integration")
     checkpoint = blocks["checkpoint"]
-    install_reruns(patches, blocks["rerun_state_machine"].rerun_mode)
     for name in ("setup", "maybe_setup_simulated_fault"):  # Megatron's simulated fault would recur after every restart
         if is_enabled(blocks, "ft") and hasattr(fault_tolerance, name):
             patches.replace(fault_tolerance, name, ignored)

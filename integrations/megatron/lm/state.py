@@ -10,6 +10,7 @@ from ....checkpoint_io.format.extra_files import EXTRA_FILES, TRAIN_STATE, unpac
 from ....checkpoint_io.format.names import committed_step
 from ....protocol.patching.patches import Call, Patches, ignored
 from ....worker_runtime import Round
+from ....worker_runtime.training.boundary.updates import RecordedState
 from ....worker_runtime.training.checkpointer import checkpointer_of
 from ..checkpoints.collectives import first_of_any_rank
 from ..checkpoints.directory import RUN_CONFIG
@@ -25,11 +26,13 @@ STATE_SEAMS = (
     "generate_state_dict(args, iteration, optim_sd_kwargs, model_sd_kwargs)",
     "get_rng_state(ckpt_format, tp_group, pp_group, dp_cp_group, dp_group, key_prefix)",
     "_build_sharded_state_dict_metadata(dp_cp_group)",
-    *("save_tokenizer_assets", "_default_config_from_args", "TokenizerConfig", "append_to_progress_log"),
+    *("save_tokenizer_assets", "append_to_progress_log"),
     *("get_args", "get_run_config", "get_tokenizer", "on_save_checkpoint_start", "on_save_checkpoint_success"),
 )
 ARGUMENTS = "args"
 """The entry with the command-line arguments."""
+SIZES = "parallel_state"
+"""The entry with the world size, in the unified version. The arguments have it in the earlier ones."""
 OPERATIONS = "num_floating_point_operations_so_far"
 STATE_ARGUMENTS = {ARGUMENTS, "ckpt_format", "save", "verify_integrity"}
 """The parameters of Megatron-LM's `generate_state_dict` that Bridge's lacks."""
@@ -41,6 +44,14 @@ def lm_version() -> str:
 
 def lm_release() -> str:
     return f"Megatron-LM {lm_version()}"
+
+
+def adapter_arguments(model: list[Any], config: Config) -> dict[str, Any]:
+    """Return the arguments with which `save_checkpoint` saves only the adapters, if the model has any."""
+    if config.peft is None:
+        return {}
+    container = import_module(CHECKPOINTING).get_run_config()
+    return import_module(f"{TRAINING}.peft.utils").checkpoint_kwargs(model, container)
 
 
 def read_true_counts(original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
@@ -59,6 +70,7 @@ class MegatronLMState(MegatronState):
     def __init__(self, context: Any, config: Config, origin: Origin, rank: int) -> None:
         self._megatron: Any = import_module(CHECKPOINTING)
         self._has_rank_seeds = config.rng.data_parallel_random_init
+        self._is_adapters = adapter_arguments(context.model, config).get("adapter_key_filter")
         super().__init__(context, config, context.train_state, origin, rank)
 
     def _sharded(self, optimizer: object, scheduler: object, generators: object, counters: Any) -> dict[str, Any]:
@@ -71,14 +83,19 @@ class MegatronLMState(MegatronState):
             optim_sd_kwargs={"metadata": metadata},
             model_sd_kwargs={"metadata": metadata},
         )
+        if self._is_adapters is not None:
+            state = megatron.apply_peft_adapter_filter_to_state_dict(state, self._is_adapters)
         if self._rank != 0:
-            del state[ARGUMENTS]
+            state.pop(ARGUMENTS, None)
         return state | {OPERATIONS: getattr(counters, OPERATIONS), "content_metadata": content}
 
     def _generators(self) -> Any:
         groups = self._groups
-        with Patches() as patches:
-            patches.replace(self._megatron.get_run_config().rng, "data_parallel_random_init", value=False)  # no gather
+        container = self._megatron.get_run_config()
+        with Patches() as patches:  # either option would gather the states
+            patches.replace(container.rng, "data_parallel_random_init", value=False)
+            if hasattr(container.checkpoint, "save_rng_state_per_dp_rank"):
+                patches.replace(container.checkpoint, "save_rng_state_per_dp_rank", value=False)
             return self._megatron.get_rng_state(
                 "torch_dist",
                 groups.tp,
@@ -93,18 +110,21 @@ class MegatronLMState(MegatronState):
 
     def _write_constant_files(self, directory: str) -> None:
         megatron = self._megatron
-        megatron.get_run_config().to_yaml(f"{directory}/{RUN_CONFIG}")
+        container = megatron.get_run_config()
+        with Patches() as patches:
+            if hasattr(container.checkpoint, "custom_manager_class"):  # it must load without perdure
+                patches.replace(container.checkpoint, "custom_manager_class", None)
+            container.to_yaml(f"{directory}/{RUN_CONFIG}")
         if self._config.checkpoint.save_tokenizer_assets:
-            options = megatron._default_config_from_args(megatron.TokenizerConfig, megatron.get_args())
-            megatron.save_tokenizer_assets(megatron.get_tokenizer(), options, directory)
+            megatron.save_tokenizer_assets(megatron.get_tokenizer(), container.tokenizer, directory)
 
     def _interleaves_weights(self) -> bool:
-        return any(import_module(GLU)._interleave_sizes(self._megatron.get_args()).values())
+        return any(import_module(GLU)._interleave_sizes(self._config.model).values())
 
     def _unknown_state(self) -> str | None:
         """Every version gets the trial, because most users run a checkout whose version number says little."""
         checkpoint = self._megatron.get_run_config().checkpoint
-        entries = {ARGUMENTS, OPERATIONS}
+        entries = {ARGUMENTS, OPERATIONS, SIZES}
         trial = TrialSave(lm_release(), self._megatron, checkpoint, arguments=STATE_ARGUMENTS, entries=entries)
         return first_of_any_rank(trial.run(self._save_for_trial, self._counters.iteration, self._files))
 
@@ -124,9 +144,7 @@ def saved_configuration(round: Round) -> dict[str, Any]:
 
     Megatron-LM compares them with its own before it loads anything.
     """
-    entries: dict[str, Any] = {ARGUMENTS: None, EXTRA_FILES: None}
+    entries: dict[str, Any] = {ARGUMENTS: None, SIZES: RecordedState({}), EXTRA_FILES: None}
     checkpointer_of(round).restorer.read(entries, partial=True)
-    if entries[ARGUMENTS] is None:
-        return {}
     run_config = import_module("yaml").safe_load(unpack_files(entries[EXTRA_FILES])[RUN_CONFIG])
-    return {ARGUMENTS: entries[ARGUMENTS], "run_config": run_config}
+    return {ARGUMENTS: entries[ARGUMENTS], SIZES: entries[SIZES].state_dict(), "run_config": run_config}

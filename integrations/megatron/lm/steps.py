@@ -40,7 +40,7 @@ def last_step(train: TrainOptions) -> int | None:
         return train.train_iters
     args = global_variable("_GLOBAL_ARGS")
     derived: int | None = getattr(args, "train_iters", None)
-    has_schedule = getattr(args, "step_batch_size_schedule", None)
+    has_schedule = getattr(train, "step_batch_size_schedule", None)
     if derived is None and train.train_samples and not has_schedule:
         return train.train_samples // train.global_batch_size
     return derived

@@ -3,6 +3,8 @@
 The tests' environment lacks Transformer Engine, Apex, ModelOpt and Energon. The patches here replace only what is
 missing for that reason, so they are needed on real GPUs as well as on the stub drivers. Nothing in torch is patched.
 A job that has `engine_kernels` in its PYTHONPATH (fp8_jobs.py) gets Transformer Engine's layers and optimizer.
+
+With a checkout of the unified Megatron-LM in PYTHONPATH, this module imports that in place of Bridge.
 """
 
 import builtins
@@ -17,6 +19,9 @@ from unittest import mock
 import torch
 
 HAS_ENGINE = importlib.util.find_spec("transformer_engine_torch") is not None
+IS_UNIFIED = os.path.exists(
+    os.path.join(os.path.dirname(importlib.util.find_spec("megatron.training").origin), "api.py")
+)
 
 ABSENT = ("modelopt", "megatron.energon", "webdataset", "nvidia_resiliency_ext.inprocess")
 """Bridge 0.6 imports the last one, which the environment's newer nvidia-resiliency-ext no longer has."""
@@ -84,10 +89,18 @@ def import_bridge():
         sys.modules[f"megatron.bridge.training.{name}"].get_tensor_shapes_adjust_fn_for_distillation = nothing
 
 
+def import_unified():
+    for name in ("api", "forward_steps.llm_step", "forward_steps.vlm_step"):
+        import_module(f"megatron.training.{name}")
+    for name in ("checkpointing", "training"):  # the stand-in has passed for ModelOpt
+        sys.modules[f"megatron.training.{name}"].has_nvidia_modelopt = False
+
+
 def skip_compiling_helpers():
     """The wheel has the compiled helpers for data sets, but not the Makefile that Megatron runs."""
     import_module("megatron.core.datasets.utils").compile_helpers = nothing
-    import_module("megatron.bridge.training.initialize").compile_helpers = nothing
+    if not IS_UNIFIED:
+        import_module("megatron.bridge.training.initialize").compile_helpers = nothing
 
 
 def state_dict(self):
@@ -111,7 +124,10 @@ os.environ.setdefault("TORCHDYNAMO_DISABLE", "1")  # compiling takes minutes, an
 if HAS_ENGINE:
     import_module("transformer_engine.pytorch")
 with stand_ins():
-    import_bridge()
+    if IS_UNIFIED:
+        import_unified()
+    else:
+        import_bridge()
 skip_compiling_helpers()
 
 Distributed = import_module("megatron.core.optimizer.distrib_optimizer").DistributedOptimizer

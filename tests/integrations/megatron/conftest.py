@@ -1,6 +1,7 @@
 """Jobs that run Megatron's `pretrain()` on GPUs. All their processes are forked from one that has imported Bridge.
 
-Jobs use the current Bridge in build/cuda. With `old="0.6"`, they use the set of packages cuda/bridge-0.6.
+Jobs use the current Bridge in build/cuda. With `old="0.6"`, they use the set of packages cuda/bridge-0.6, and with
+`old=UNIFIED` the checkout of Megatron-LM that the variable MEGATRON_LM names.
 Options with a `recipe` get Transformer Engine.
 """
 
@@ -22,6 +23,7 @@ from . import fp8_jobs
 from .jobs import BRIDGES, DEADLINE_S, options, size_of, weights
 
 HERE = Path(__file__).resolve().parent
+UNIFIED = "unified"
 _undisturbed = {}
 _plain_states = {}
 
@@ -42,7 +44,11 @@ def package_set(series):
 def environment(gpus, temporary=None, *, old=False, engine=False):
     """Return the variables of a job on `gpus`. `temporary` is its directory for temporary files."""
     paths = [Path(harness.__file__).parent]
-    if old:
+    if old == UNIFIED:
+        if "MEGATRON_LM" not in os.environ:
+            pytest.skip("MEGATRON_LM names no checkout of the unified Megatron-LM")
+        paths.append(os.environ["MEGATRON_LM"])
+    elif old:
         paths.append(python_path(package_set(old)))
     env = fp8_jobs.engine_environment(gpus, *paths) if engine else gpus.environment(*paths)
     env["TORCHDYNAMO_DISABLE"] = "1"

@@ -27,8 +27,8 @@ OF_PLUGINS = {
 
 def readme_rows():
     """Return the overrides of each feature, as a shell passes them on."""
-    section = README.read_text().partition("\n## Megatron Bridge\n")[2].partition("\n## ")[0]
-    _header, *rows = re.findall(r"^\| (.+) \| (.+) \| .+ \|$", section, re.MULTILINE)
+    section = README.read_text().partition("\n## Megatron\n")[2].partition("\n## ")[0]
+    _header, *rows = re.findall(r"^\| (.+) \| (.+) \| .+ \| .+ \|$", section, re.MULTILINE)
     assert len(rows) == 7
     return {name.lower(): shlex.split(" ".join(re.findall("`(.+?)`", cell))) for name, cell in rows}
 

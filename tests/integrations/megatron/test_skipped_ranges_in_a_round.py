@@ -36,7 +36,7 @@ def round_after(step, *, save="save", packing=None):
         rerun_state_machine=SimpleNamespace(result_rejected_tracker_filename=None),
     )
     progress = Mock(round=SimpleNamespace(rank=0, settings=Settings(save=save)))
-    return progress, SimpleNamespace(config=config, step=step, last_step=100)
+    return progress, SimpleNamespace(config=config, step=step, last_step=100, is_recipe=False)
 
 
 def test_the_ranges_ahead_join_the_other_skips_for_one_round_and_each_step_is_progress(loop):

@@ -25,6 +25,7 @@ from perdure.integrations.megatron.world_sizes import allowed_sizes
     ],
 )
 def test_sizes_up_to_twelve(fields, sizes):
-    settings = allowed_sizes(*[SimpleNamespace(global_batch_size=24, micro_batch_size=2, **fields)] * 5)
+    block = SimpleNamespace(global_batch_size=24, micro_batch_size=2, **fields)
+    settings = allowed_sizes(SimpleNamespace(model=block, train=block, validation=block, ddp=block, dist=block))
     multiple, largest = settings.get("world_size_multiple_of", 1), settings.get("world_size_divisor_of", 0)
     assert [size for size in range(multiple, 13, multiple) if largest % size == 0] == sizes

@@ -7,10 +7,13 @@ new_entry: pretend to be a version of Megatron-LM whose checkpoints have this fu
 wraps_save: wrap `save_checkpoint`, and write a file of the script's own after it
 moves_load: pretend to be a version whose loop looks `load_checkpoint` up in the module that defines it
 loader: an external loader of external_loader_job.py
+renamed_hook: pretend to be a version whose loop no longer calls this hook, but a function of another name
+warms_up: step the optimizer in a callback of the set-up
 dies_at_end: once, die between the local checkpoint of the last step and the final save
 """
 
 import builtins
+import inspect
 import json
 import os
 import shlex
@@ -22,7 +25,7 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import perdure.megatron
-from perdure.tests.integrations.megatron import tiny_bridge
+from perdure.tests.integrations.megatron import bridge_imports, step_faults  # noqa: F401
 
 # isort: split
 import torch
@@ -32,6 +35,7 @@ from megatron.training import (
     argument_utils,
     arguments,
     checkpointing,
+    ft_integration,
     global_vars,
     inprocess_restart,
     pretrain,
@@ -63,7 +67,7 @@ def datasets(sizes, vp_stage=None):
 def forward_step(batches, model):
     batch = {name: each.cuda() for name, each in next(batches).items()}
     if options.get("reports_batches"):
-        tiny_bridge.report_batch(global_vars.get_train_state().iteration + 1, batch)
+        step_faults.report_batch(global_vars.get_train_state().iteration + 1, batch)
     losses = model(batch["tokens"], batch["position_ids"], batch.get("attention_mask"), labels=batch["labels"])
     return losses, partial(build_loss_func(global_vars.get_run_config()), batch["loss_mask"])
 
@@ -111,9 +115,19 @@ def move_load():
     builtins.load_checkpoint = lambda *args, **kwargs: checkpointing.load_checkpoint(*args, **kwargs)
 
 
+def rename_hook(name):
+    """The hook's old name remains, as that of a deprecated function would."""
+    owner = training if hasattr(training, name) else ft_integration
+    setattr(owner, f"new_{name}", getattr(owner, name))
+    for function in (training.train, training.pretrain):
+        function = inspect.unwrap(function)
+        names = tuple(f"new_{name}" if each == name else each for each in function.__code__.co_names)
+        function.__code__ = function.__code__.replace(co_names=names)
+
+
 def die_once(context):
     if not os.path.exists("died"):
-        tiny_bridge.wait_for_local_save(context.train_state.iteration)
+        step_faults.wait_for_local_save(context.train_state.iteration)
         Path("died").touch()
         os.kill(os.getpid(), signal.SIGKILL)
 
@@ -125,10 +139,10 @@ if __name__ == "__main__":
     os.environ.setdefault("CUDA_DEVICE_MAX_CONNECTIONS", "1")  # tensor parallelism requires it
     os.chdir(options["home"])
     training.set_startup_timestamps(program_start=time.time())
-    sys.argv[1:] = [*ARGUMENTS.split(), "--data-path", tiny_bridge.corpus(), *shlex.split(options["arguments"])]
+    sys.argv[1:] = [*ARGUMENTS.split(), "--data-path", step_faults.corpus(), *shlex.split(options["arguments"])]
     if "--step-batch-size-schedule" not in sys.argv:
         sys.argv[1:1] = ["--global-batch-size", "4"]
-    faults, callbacks = tiny_bridge.Faults(options.get("faults", ())), CallbackManager()
+    faults, callbacks = step_faults.StepFaults(options.get("faults", ())), CallbackManager()
     callbacks.register("on_train_start", partial(as_in_bridge, partial(faults.report, "begin")))
     for event in ("on_train_step_start", "on_train_end"):
         callbacks.register(event, partial(as_in_bridge, getattr(faults, event)))
@@ -140,6 +154,10 @@ if __name__ == "__main__":
         wrap_save()
     if options.get("moves_load"):
         move_load()
+    if name := options.get("renamed_hook"):
+        rename_hook(name)
+    if options.get("warms_up"):
+        callbacks.register("on_data_init_start", lambda context: context.optimizer.step())
     if options.get("dies_at_end"):
         callbacks.register("on_train_end", die_once)
 

@@ -1,9 +1,10 @@
-"""What perdure's writer must know about the versions of Megatron Bridge before 0.8.
+"""What perdure's writer must know about the frameworks before and after Megatron Bridge 0.8.
 
 Bridge 0.6 builds its state dict without the `HELPERS`, and names the optimizer's and the generators' entries
 differently. Its load also lacks parts on which the writer relies, so a few more setups keep Bridge's own writer.
 """
 
+import sys
 from importlib import import_module
 from typing import Any
 
@@ -12,6 +13,7 @@ from .version_checks import CHECKPOINTING, bridge_release, bridge_version
 
 HELPERS = ("_checkpoint_dp_cp_group", "_uses_distributed_optimizer")
 WITH_HELPERS = (0, 8)
+LM_MANAGERS = "megatron.training.checkpoint_manager"
 
 
 def _missing_helpers() -> list[str]:
@@ -40,10 +42,21 @@ def version_obstacle(config: Any) -> str | None:
     return None
 
 
+def is_unified() -> bool:
+    """Whether this process has the Megatron-LM that has replaced Bridge. A checkout's version number says little."""
+    return LM_MANAGERS in sys.modules
+
+
+def is_bridges(config: object) -> bool:
+    """Whether a configuration, or one of its blocks, belongs to the standalone Bridge."""
+    return any(kind.__module__.startswith("megatron.bridge.") for kind in type(config).__mro__)
+
+
 def layout_suffix(config: Any) -> str:
-    """Return the addition to `layout_of` that leaves a checkpoint to Megatron's reader after an upgrade of Bridge."""
-    is_bridge = any(kind.__module__.startswith("megatron.bridge.") for kind in type(config).__mro__)
-    if not is_bridge or not _missing_helpers():
+    """Return the addition to `layout_of` that leaves a checkpoint to Megatron's reader after an upgrade."""
+    if not is_bridges(config):
+        return " unified" if is_unified() else ""
+    if not _missing_helpers():
         return ""
     series = ".".join(bridge_version().split(".")[:2])
     return f" bridge-{series}"

@@ -170,6 +170,8 @@ class PerdureWriter:
         """Return the state to save, or why Megatron has to save it. This is a collective call."""
         if uncovered := uncovered_field(self._framework.config):
             return uncovered
+        if unsaved := self._framework.unsaved_state:
+            return f"perdure's writer would lack {unsaved}"
         source = None
         own_obstacle = None
         try:

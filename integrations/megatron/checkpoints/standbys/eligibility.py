@@ -25,7 +25,10 @@ STREAMING_CORE = (0, 20)
 """The first megatron-core whose synchronous save copies only a few tensors to host memory at a time."""
 NEEDED = {
     name: REQUIRED[name]
-    for name in ("ddp.use_megatron_fsdp", "dist.use_torch_fsdp2", "checkpoint.ckpt_format", "train.freeze_all_layers")
+    for name in (
+        *("ddp.use_megatron_fsdp", "dist.use_torch_fsdp2", "ddp.reshard_after_forward"),
+        *("checkpoint.ckpt_format", "train.freeze_all_layers"),
+    )
 }
 """With other values, Megatron's local save or its load lacks a part of the state."""
 STATELESS_LOADER = {"dataset.dataloader_save": REQUIRED["dataset.dataloader_save"]}

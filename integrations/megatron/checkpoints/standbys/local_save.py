@@ -120,6 +120,8 @@ def stateful_loader(iterator: object) -> Any | None:
 def find_unsaved(framework: Framework, loop: LoopArguments) -> str | None:
     """Describe what a local save would miss of this rank's training, or return None."""
     optimizer = loop["optimizer"]
+    if framework.unsaved_state:
+        return f"a local save would lack {framework.unsaved_state}"
     if unsaved := _find_unsaved_loader(framework, loop["train_data_iterator"]):
         return unsaved
     if any(hasattr(module, "_modelopt_state") for module in loop["model"][0].modules()):
