@@ -246,7 +246,7 @@ def test_a_group_keeps_its_own_rate_through_a_restart_of_bridge_0_7(pretrain, tm
 @pytest.mark.fault
 @pytest.mark.xdist_group("bridge")
 @pytest.mark.parametrize(
-    "changes", [{}, in_release({"wraps_save": True})], ids=["perdure's writer", "megatron's writer"]
+    "changes", [{}, in_release({"new_entry": "extra"})], ids=["perdure's writer", "megatron's writer"]
 )
 def test_megatron_lm_needs_the_override_and_then_continues_with_a_lower_rate(pretrain, changes):
     def run(arguments, code=0, faults=()):
