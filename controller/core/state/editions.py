@@ -40,6 +40,8 @@ class Editions(msgspec.Struct):
     """Until the first agent has joined, that of the previous attempt, if this one may be its requeue."""
     is_chosen: bool = False
     reload: Reload | None = None
+    failed_after: int | None = None
+    """The index of the latest round at the time at which a reload has last failed."""
     first_agents: list[str] = []
     """The agents that store files at once."""
     lacking: set[str] = set()

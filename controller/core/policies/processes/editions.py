@@ -5,6 +5,7 @@ Rules:
 2. An attempt is a requeue if it has the same command and run directory as the previous one, and that has ended with 75,
    by SIGTERM or by a kill (`journal/counts.py`, `agents/kept_code.py`). After `perdure stop` or `scancel`, it is none.
 3. `perdure reload` begins a new edition. If that fails before its first step has ended, the job goes back.
+4. perdure's refusal of a script holds only for its edition, so it does not keep the job from going back.
 """
 
 from signal import SIGABRT, SIGSEGV
@@ -66,6 +67,14 @@ def go_back_after_death(job: JobState, death: Death) -> bool:
     return (death.given_up or _is_of_code(fault)) and _go_back(job, fault)
 
 
+def excuses_refusal(job: JobState) -> bool:
+    """Return whether perdure has refused reloaded code, which the job can still leave or has just left."""
+    if job.editions.failed_after == job.round.index:  # the processes of that code may report until the next round
+        job.script.refusal = ""
+        return True
+    return job.settings.keep_code and _open_reload(job) is not None
+
+
 def _is_of_code(fault: Fault) -> bool:
     return fault.kind in _CAUSED_BY_CODE or (fault.kind is FaultKind.SIGNAL and abs(fault.code) in _CRASHES)
 
@@ -78,5 +87,6 @@ def _go_back(job: JobState, cause: Fault) -> bool:
         text = f"the reload has failed, so the job goes back to its earlier code: {wording.last_error(cause)}"
         job.log(KeptCodeEvent(text, level="warning"))
     reload.has_failed = True
+    job.editions.failed_after = job.round.index
     job.stop.renews = True
     return True
