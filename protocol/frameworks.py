@@ -17,6 +17,8 @@ MEGATRON = "megatron"
 DETECTED = "_PERDURE_FRAMEWORK_DETECTED"
 """A variable that a rank has if perdure expects a call of `pretrain()`. It is OBSERVE if `observe_script` is on."""
 OBSERVE = "observe"
+UNMODIFIED_ROUNDS = "_PERDURE_UNMODIFIED_ROUNDS"
+"""A variable that a rank has in its rounds if `Directive.unmodified_rounds` is not 0."""
 MAY_ATTACH = "_PERDURE_MAY_ATTACH"
 """A variable with which a rank without an adapter gets Megatron's if it calls `pretrain()` (`attach/calls.py`)."""
 

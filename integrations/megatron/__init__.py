@@ -13,7 +13,7 @@ from ...protocol.patching.internals import Internals, UnsupportedVersion
 from ...protocol.patching.patches import PERMANENT
 from ...worker_runtime import NotSupervised, require
 from ...worker_runtime.training.rank_reads import RankReads, watch_rank_reads
-from ...worker_runtime.training.script_group import run_unmodified, watch_script_group
+from ...worker_runtime.training.script_group import follows_other_program, run_unmodified, watch_script_group
 from .checkpoints.writer_choice import CheckpointManager, allow_manager
 from .data_files import write_data_files_whole
 from .log_files import guard_event_files
@@ -77,6 +77,8 @@ def install_when_imported() -> None:
     allow_manager()
     watch_script_group()
     watch_rank_reads()
+    if os.getsid(0) != os.getpid():  # the shell that has started this process may have read RANK
+        RankReads.has_read = True
     watch_overrides()
     guard_event_files()
     write_data_files_whole(PERMANENT)
@@ -128,8 +130,10 @@ def _install_megatron_lm(module: object) -> None:
 
 
 def _why_unserved(required: tuple[Internals, ...]) -> str | None:
-    """Return what Megatron lacks, unless the user has asked for the adapter. Such a user gets UnsupportedVersion."""
-    if DETECTED not in os.environ:
+    """Return why the adapter cannot serve the script, or None."""
+    if follows_other_program():  # the adapter counts the calls of `pretrain()` in its process
+        return "an earlier program of the job's command has called pretrain(): to protect both, give each its own job"
+    if DETECTED not in os.environ:  # a user who has asked for the adapter gets UnsupportedVersion
         return None
     for internals in required:
         if missing := internals.missing():

@@ -22,6 +22,7 @@ import torch
 from ...worker_runtime.results.agreement import PeerResultRejected
 from ...worker_runtime.results.steps import ResultRejected
 from ...worker_runtime.resume_check.check import current_check
+from ...worker_runtime.training.script_group import unmodified_rounds
 from ...worker_runtime.training.step_checker import PipelineTrace, StepChecker
 from .rejected_tracker import skipped_steps
 
@@ -323,7 +324,8 @@ class RerunStateMachine:
     def _injects(self) -> bool:
         distributed = torch.distributed
         place = (distributed.get_rank(), distributed.get_world_size()) if distributed.is_initialized() else (0, 1)
-        return self._injector.hits(self._checker.round_index, self.current_iteration, self._runs, *place)
+        round = self._checker.round_index - unmodified_rounds()
+        return self._injector.hits(round, self.current_iteration, self._runs, *place)
 
     def _end(self) -> None:
         self._run = None

@@ -585,8 +585,12 @@ class Directive(msgspec.Struct, frozen=True, tag="directive", omit_defaults=True
     """The agent's part in the test of the nodes in pairs, between two rounds."""
     skip_ranges: tuple[SkipRange, ...] = ()
     """The ranges of steps that Megatron skips in `round`."""
-    is_attached_late: bool = False
-    """A script that was started as an unmodified one has called Megatron's `pretrain()`, which has the adapter."""
+    unmodified_rounds: int = 0
+    """How many rounds an unmodified script has run before it has called Megatron's `pretrain()`; 0 if none has."""
+
+    @property
+    def is_attached_late(self) -> bool:
+        return self.unmodified_rounds > 0
 
 
 class InjectFault(msgspec.Struct, frozen=True, tag="harm"):

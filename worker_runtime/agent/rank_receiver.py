@@ -1,5 +1,6 @@
 """Receives the messages of an agent's ranks, and passes each to the state machine or on to the controller."""
 
+import os
 import re
 import time
 
@@ -27,6 +28,7 @@ from ...protocol.control.script_requests import (
 from ...protocol.divergence import LossReport
 from ...protocol.messages.agent_rank import (
     RANK_MESSAGE_LIMIT,
+    Exiting,
     FromRank,
     Importing,
     Located,
@@ -59,6 +61,7 @@ from .processes.forks import Forks
 from .processes.rank_process import (
     RankProcess,
 )
+from .processes.tree import ProcessKey, open_process
 
 
 class RankReceiver:
@@ -169,6 +172,8 @@ class RankReceiver:
             self.report_section_times(process, returned=isinstance(message, Returned))
         if isinstance(message, Returned):
             self._returned[process.slot] = process.generation, message.round
+        if isinstance(message, Exiting) and process.is_wrapper:
+            self._context.nursery.start_soon(self._follow_wrapped_exit, process, process.trainer_key)
         step = self.read_progress(process)
         if isinstance(message, Raised) and not (message.fault.peer_error or message.fault.is_end_of_data):
             error = f"{message.fault.signature}: {message.fault.message}"
@@ -177,6 +182,15 @@ class RankReceiver:
             else:
                 self._forks.on_exec_raised(process.slot, error)
         self._context.do(self._machine.rank_message(process.slot, process.generation, message, step, time.monotonic()))
+
+    async def _follow_wrapped_exit(self, process: RankProcess, trainer: ProcessKey) -> None:
+        """End `exit_timeout` once a shell's trainer has exited, because the shell may run further commands."""
+        if (pidfd := open_process(trainer)) is not None:
+            try:
+                await trio.lowlevel.wait_readable(pidfd)
+            finally:
+                os.close(pidfd)
+        self._machine.note_trainer_exit(process.slot, process.generation, time.monotonic())
 
     def report_saves(self, reports: tuple[SaveReport, ...]) -> None:
         """Send checkpoint reports to the controller, if there are any."""

@@ -11,7 +11,7 @@ import trio
 from msgspec.structs import replace
 
 from ...protocol.control.script_requests import MEGATRON_SAVE
-from ...protocol.frameworks import DETECTED, OBSERVE
+from ...protocol.frameworks import DETECTED, OBSERVE, UNMODIFIED_ROUNDS
 from ...protocol.log_events.checkpoints import CheckpointsEvent
 from ...protocol.log_events.faults import KillEvent, LingersEvent, StandsEvent, UnkillableEvent
 from ...protocol.messages.agent_rank import (
@@ -344,6 +344,8 @@ class RankSupervisor:
         overrides = self.environment.of_rank(enter.local_rank, process.log.error_file)
         if save := self._job.directive.megatron_save:
             overrides = {**overrides, MEGATRON_SAVE: save}
+        if count := self._job.directive.unmodified_rounds:
+            overrides = {**overrides, UNMODIFIED_ROUNDS: str(count)}
         secret = store_secret(self._context.link.keys)
         return replace(enter, environ=missing, overrides=overrides, store_secret=secret)
 

@@ -13,18 +13,20 @@ from functools import cache
 from importlib import import_module
 from typing import Any
 
-from ...protocol.frameworks import DETECTED, OBSERVE
+from ...protocol.frameworks import DETECTED, OBSERVE, UNMODIFIED_ROUNDS
 from ...protocol.messages.log_line import LogLine
 from ...protocol.patching.patches import PERMANENT, Call
 from ...protocol.reports.observation import OBSERVED
 from ..collectives.gloo import GlooConnections
 from ..collectives.hooks import HELPER, STORE, may_create_gloo, may_create_nccl
 from ..collectives.nccl_watchdog import NcclWatchdog
-from ..rank.link.supervision import NotSupervised, supervision
+from ..rank.link.supervision import NotSupervised, follows_other_program, supervision
 from ..rank.observer import process as observer
 from ..rank.process_hooks import current_round
 from ..rank.reuse.leftover_groups import LeftoverGroups
 from ..shared.beat_page import W_EXPECTS_FUNCTION
+
+__all__ = ["ScriptGroup", "follows_other_program", "run_unmodified", "unmodified_rounds", "watch_script_group"]
 
 
 class ScriptGroup:
@@ -91,11 +93,17 @@ def watch_script_group() -> None:
     PERMANENT.when_imported(HELPER[0], watch_groups)
 
 
+def unmodified_rounds() -> int:
+    """Return how many of the job's rounds have ended before the script's first call of `pretrain()`."""
+    return int(os.environ.get(UNMODIFIED_ROUNDS, 0))
+
+
 def run_unmodified(why: str) -> None:
     """Let the script go on as an unmodified one, because the adapter that the launcher has chosen cannot serve it."""
     ScriptGroup.is_unmodified = True
     _note_training()
-    if os.environ.get("RANK") == "0" and os.environ.get("PERDURE_GENERATION") == "1":
+    is_news = os.environ.get("PERDURE_GENERATION") == "1" or follows_other_program()
+    if os.environ.get("RANK") == "0" and is_news:
         print(f"perdure: the script runs unmodified, because {why}", file=sys.stderr)
     if os.environ.get(DETECTED) == OBSERVE:
         os.environ.setdefault(OBSERVED, "[]")  # the first round has no earlier ones

@@ -106,7 +106,7 @@ def _shared(job: JobState) -> Directive:
         daemon_orders=_shared_daemon_orders(job),
         from_script=job.script.changed,
         has_own_group=job.script.has_own_group,
-        is_attached_late=job.script.is_attached_late,
+        unmodified_rounds=job.script.unmodified_rounds,
         is_debugged=job.debuggers.suspends_timeouts,
         probe=job.file_systems.inquiry,
         probed=job.file_systems.concluded,

@@ -60,7 +60,7 @@ def _form_again(job: JobState) -> None:
     job.budget.first_rounds[-1] = round.index + 1
     job.preventive.free_rounds += 1
     job.unmodified_script = False
-    job.script.is_attached_late = True
+    job.script.unmodified_rounds = round.index + 1
     job.script.open_function = job.completed
     job.disarm(Timer.ENTRY, Timer.COMPLETION, Timer.LOCATE, Timer.STALL, Timer.OVERWRITE, Timer.GROW)
     prologue.begin(job, elapsed_s=job.now - round.times.planned)

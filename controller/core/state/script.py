@@ -94,7 +94,7 @@ class ScriptState(msgspec.Struct):
     """The index of the resilient function that `required_size` belongs to."""
     spans: tuple[TrainingSpan, ...] = ()
     """When an unmodified script trained in each of its rounds; see `policies/retries/overwrite_guard.py`."""
-    is_attached_late: bool = False
+    unmodified_rounds: int = 0
     """See `Directive`, and `phases/late_settings.py`."""
     has_own_group: bool = False
     """Whether the script creates its process group before its resilient function; see `phases/planning.py`."""

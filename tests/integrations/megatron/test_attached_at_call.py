@@ -1,12 +1,15 @@
 """Jobs whose script reaches `pretrain()` through a wrapper, so that the launcher takes them for unmodified ones."""
 
+import shlex
 import signal
+from types import SimpleNamespace
 
 import pytest
 
-from .conftest import HERE
+from ...faults.harness import KNOBS
+from .conftest import HERE, BridgePopen, environment, program
 from .fp8_jobs import fp8_options, states
-from .jobs import DEADLINE_S, SHORT, logged, processes, resumed_from, tracked_step
+from .jobs import DEADLINE_S, SHORT, logged, options, processes, resumed_from, tracked_step
 
 pytestmark = [pytest.mark.fault, pytest.mark.xdist_group("bridge")]
 
@@ -62,6 +65,22 @@ def test_megatron_lm_restarts_in_process(pretrain, tmp_path):
     assert job.wait_end(DEADLINE_S) == 0, job.output()[-6000:]
     assert "has called Megatron's pretrain()" in logged(job, "program")[0]
     assert (len(resumed_from(job)), processes(job)) == (2, 2)
+
+
+@pytest.mark.release
+def test_a_shell_script_goes_on_after_its_training(launch, gpus, temporary, tmp_path):
+    """Its second training must not get the options of the first, and its other commands have no `exit_timeout`."""
+    lines = []
+    for steps in (2, 3):
+        given = options(train={"train_iters": steps}) | {"enable": False}
+        words = program(wrapped(tmp_path, "tiny_bridge.py"), given, tmp_path / f"home{steps}")
+        lines.append(shlex.join([BridgePopen.python, *words]))
+    command = ["sh", "-ec", "; sleep 35; ".join(lines)]
+    settings = dict.fromkeys(KNOBS) | {"exit_timeout": 30}
+    job = launch("", command=command, env=environment(gpus, temporary), nproc=1, popen=BridgePopen, **settings)
+    assert job.wait_end(DEADLINE_S) == 0, job.output()[-6000:]
+    assert [tracked_step(SimpleNamespace(home=tmp_path / f"home{steps}")) for steps in (2, 3)] == [2, 3]
+    assert "an earlier program of the job's command has called pretrain()" in job.output()
 
 
 def test_nvrxs_own_client_ends_the_job_with_the_line_to_change(pretrain, tmp_path):

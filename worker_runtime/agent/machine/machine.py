@@ -37,7 +37,7 @@ from .desired_state import DesiredState
 from .failover import ControllerWatch
 from .gathering import Outbox, may_wait
 from .hang import ProgressBySlot
-from .pending_exits import record_lingering
+from .pending_exits import record_lingering, track_lingering
 from .probes import DirectoryProbes
 from .rank_messages import LiveMessage, apply_message
 from .reconcile import JobTerms
@@ -201,6 +201,13 @@ class AgentMachine:
         """Record that a process has called Megatron's `pretrain()`. See `controller/core/phases/late_settings.py`."""
         if (local := self.table.find(slot, generation)) is not None:
             local.has_called_pretrain = True
+
+    def note_trainer_exit(self, slot: Slot, generation: int, now: float) -> None:
+        """Record that the interpreter below a wrapper has exited. Outside of a round, the wrapper may go on."""
+        local = self.table.find(slot, generation)
+        if local is not None and not local.is_in_round and not local.killing:
+            local.after_function = None
+            track_lingering(local, now)
 
     def note_unwinding(self, slot: Slot, generation: int, fault: Fault | None) -> None:
         """Record the exception after which an unmodified script cleans up, unless the agent's signal has caused it."""

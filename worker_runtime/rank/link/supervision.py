@@ -14,7 +14,7 @@ from ....protocol.errors import PerdureError
 from ....protocol.names import Slot
 from ...collectives.compilations import report_compilations
 from ...shared import death_watch, stacks
-from ...shared.beat_page import W_DEBUGGED, W_STACKS, W_STACKS_FILE, W_TRAINER_PID, BeatPage
+from ...shared.beat_page import W_AUTO, W_DEBUGGED, W_STACKS, W_STACKS_FILE, W_TRAINER_PID, BeatPage
 from ...shared.sockets import is_agent_socket
 from ...shared.threads import is_main_thread
 from ..hub_uploads import keep_keys_from_hub
@@ -118,6 +118,17 @@ def is_job_debugged() -> bool:
     """Whether any process of this rank's job is in a debugger, or the job waits for a stalled file system."""
     supervised = _ThisProcess.supervision
     return supervised is not None and bool(supervised.page.words[W_DEBUGGED])
+
+
+def follows_other_program() -> bool:
+    """Whether an earlier program of this rank's shell script has run a round. This makes no process the trainer."""
+    if _ThisProcess.supervision is not None:
+        return _ThisProcess.supervision.calls == 0 and bool(_ThisProcess.supervision.page.words[W_AUTO])
+    try:
+        is_rank = is_agent_socket(int(os.environ["PERDURE_RANK_FD"]))
+        return is_rank and bool(BeatPage.attach(int(os.environ["PERDURE_BEAT_FD"])).words[W_AUTO])
+    except (KeyError, OSError, ValueError):
+        return False
 
 
 def report_early_exit() -> None:

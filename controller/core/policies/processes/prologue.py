@@ -95,7 +95,7 @@ def begin(job: JobState, *, elapsed_s: float = 0.0) -> None:
 
 def awaits_adapter(job: JobState) -> bool:
     """Whether an agent has yet to learn that the script has called `pretrain()` (`phases/late_settings.py`)."""
-    return job.script.is_attached_late and job.roster.has_any(_is_unmodified)
+    return job.script.unmodified_rounds > 0 and job.roster.has_any(_is_unmodified)
 
 
 def _is_unmodified(record: SlotRecord) -> bool:

@@ -685,6 +685,13 @@ def test_a_slow_exit_is_killed_and_keeps_its_code(code: int) -> None:
     assert (record.code, bool(record.killed_by)) == (code, code == 0)
 
 
+def test_a_shell_may_go_on_after_its_trainer_has_exited() -> None:
+    agent = released(msgspec.structs.replace(SETTINGS, exit_timeout=60.0))
+    agent.rank_message(S0, 1, Exiting(0), 7, 10.0)
+    agent.note_trainer_exit(S0, 1, 11.0)
+    assert not [each for _, each in lines(agent, 9000.0) if isinstance(each, KillProcess)]
+
+
 def test_exit_timeout_with_observe_only_and_after_a_suspension() -> None:
     observing = released(msgspec.structs.replace(SETTINGS, exit_timeout=60.0, observe_only=True))
     observing.rank_message(S0, 1, Exiting(0), 7, 10.0)

@@ -275,12 +275,12 @@ def test_a_script_that_calls_pretrain_waits_until_the_job_forms_again() -> None:
     assert agent.rank_message(S0, 1, Ready(port=7, has_read_rank=True), -1, 2.0) == []
 
     ranks = (SlotAssignment(S0, 1, 0), SlotAssignment(S1, 1, 1))
-    actions = agent.directed(1, Directive(NO_ROUND, Phase.HOLD, ranks, 2, plain=False, is_attached_late=True), 3.0)
+    actions = agent.directed(1, Directive(NO_ROUND, Phase.HOLD, ranks, 2, plain=False, unmodified_rounds=1), 3.0)
     states = {state.slot: (state.phase, state.plain, state.pid) for state in reported(actions)}
     assert states == {S0: (SlotPhase.AT_BARRIER, False, 1000), S1: (SlotPhase.STARTING, False, 1001)}
     assert not of(actions, KillProcess)
 
-    (sent,) = of(agent.directed(1, Directive(1, Phase.RUN, ranks, 2, is_attached_late=True), 4.0), SendToRank)
+    (sent,) = of(agent.directed(1, Directive(1, Phase.RUN, ranks, 2, unmodified_rounds=1), 4.0), SendToRank)
     assert (sent.slot, sent.message.round) == (S0, 1)
 
 
