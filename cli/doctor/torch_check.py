@@ -11,7 +11,7 @@ from ...protocol.patching.declared import REQUIRED
 from ...protocol.patching.internals import Internals, source_of
 
 MEGATRON_ADAPTERS = {
-    "megatron.bridge": "perdure.integrations.megatron.bridge.pretrain",
+    "megatron.bridge.training": "perdure.integrations.megatron.bridge.pretrain",
     "megatron.training": "perdure.integrations.megatron.lm.pretrain",
 }
 

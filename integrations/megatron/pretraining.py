@@ -31,6 +31,7 @@ from .checkpoints.writer_choice import has_foreign_manager
 from .connection import require_connection
 from .data_order import Loaded, check_data_order, first_world_size
 from .end_of_data import watch_end_of_data
+from .energon import is_at_beginning
 from .features import log_features
 from .lazy_gloo import connect_gloo_lazily
 from .learning_rates import follow_configured_rates
@@ -128,7 +129,7 @@ class Pretraining(ABC):
         watch_end_of_data(patches, loaders, framework)
         if checkpoints is not None:
             follow = partial(follow_external_loader, patches, round, framework, checkpoints.load, loaders, loop)
-            follow(remedy=framework.loader_remedy, is_at_beginning=framework.is_at_beginning)
+            follow(remedy=framework.loader_remedy, is_at_beginning=is_at_beginning)
         AfterStep(loop, framework, progress, checkpoints).connect(patches)
         require_connection(patches, framework, progress, checkpoints)
         log_features(self.blocks, round, checkpoints)

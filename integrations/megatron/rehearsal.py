@@ -34,11 +34,13 @@ class MegatronLMRehearsal(BridgeRehearsal):
     scheduler_parameter = "opt_param_scheduler"
 
 
-def redirect_in_rehearsal(checkpoint: CheckpointOptions) -> None:
+def redirect_in_rehearsal(checkpoint: CheckpointOptions, loader: object) -> None:
     """In a rehearsal, keep the checkpoint configuration from loading or writing the user's checkpoints.
 
     Call this before the job's `save`, which a rehearsal has redirected, replaces the script's. `load` remains only if
     it is the source of the initial weights.
+
+    loader: the block with the directories for a data loader's state.
     """
     paths = active_redirect()
     if paths is None:
@@ -46,6 +48,11 @@ def redirect_in_rehearsal(checkpoint: CheckpointOptions) -> None:
     if is_same_directory(checkpoint.load, checkpoint.save) or not checkpoint.finetune:
         checkpoint.load = None
         checkpoint.ckpt_step = None
-    for name in ("non_persistent_global_ckpt_dir", "dataloader_save"):
-        if directory := getattr(checkpoint, name, None):
-            setattr(checkpoint, name, paths.path_to_save(directory))
+    directories = (
+        (checkpoint, "non_persistent_global_ckpt_dir"),
+        (loader, "dataloader_save"),
+        (loader, "dataloader_load"),
+    )
+    for block, name in directories:
+        if directory := getattr(block, name, None):
+            setattr(block, name, paths.path_to_save(directory))

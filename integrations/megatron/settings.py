@@ -181,7 +181,7 @@ def adopt_job_settings(blocks: Blocks, round: Round) -> None:
     """Write the job's settings into the fields that Megatron acts on. Raises ValueError if Megatron cannot obey one."""
     settings = round.settings
     checkpoint = blocks["checkpoint"]
-    redirect_in_rehearsal(checkpoint)
+    redirect_in_rehearsal(checkpoint, blocks.get("dataset"))
     # The controller has merged these with the script's values, and has logged the differences.
     for name in ("rerun_mode", "check_for_nan_in_loss", "check_for_spiky_loss", "spiky_loss_factor"):
         if (value := getattr(settings, name)) is not None:

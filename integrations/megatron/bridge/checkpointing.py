@@ -41,12 +41,11 @@ from ..checkpoints.perdure_writer.writer import PerdureWriter
 from ..checkpoints.resume.loading import WITHOUT_FILES
 from ..checkpoints.round_setup import CallCheckpoints, RoundCheckpoints
 from ..checkpoints.standbys.eligibility import StandbySupport, has_external_loader, standby_support
-from ..checkpoints.standbys.local_save import stateful_loader
 from ..checkpoints.writer_choice import CONSENT, WriterChoice, objection_to_default, with_precision
+from ..energon import LOAD_LOADER, keep_loader_states, repair_bridges_loaders
 from ..options.kept import KEPT_OPTIONS
 from ..protocols import BridgeGlobals, Config, SaveQueue, TrainContext
 from ..tested_versions import BRIDGES
-from .energon import LOAD_LOADER, is_at_beginning, keep_loader_states
 from .fp8_scales import keeps_fp8_scales
 from .router_buffers import RouterBuffers
 from .state import STATE_SEAMS, BridgeState
@@ -179,9 +178,6 @@ class Bridge(Framework):
             return False
         return bool(config.checkpoint.save or getattr(config.dataset, "dataloader_save", None))
 
-    def is_at_beginning(self, loader: object) -> bool:
-        return is_at_beginning(loader)
-
     def signal_exit(self, patches: Patches) -> None:
         self.config.train.exit_signal_handler = True
 
@@ -290,8 +286,8 @@ class Bridge(Framework):
             patches.after(setup, "setup_optimizer", checkpoints.load.name_source)
             patches.wrap(setup, "checkpoint_exists", checkpoint_exists)
         if self.restores_loader:
-            keep_loader_states(patches, import_module(SETUP))
-            patches.wrap(import_module(SETUP), LOAD_LOADER, partial(self._load_loader, checkpoints))
+            repair_bridges_loaders(patches, import_module(SETUP))
+            keep_loader_states(patches, import_module(SETUP), checkpoints.load)
         bridge = self._bridge
         patches.wrap(bridge, "init_checkpointing_context", init_checkpointing_context, also_in=IMPORTERS)
         patches.wrap(bridge, "load_checkpoint", partial(self._load, checkpoints), also_in=IMPORTERS)
@@ -336,12 +332,6 @@ class Bridge(Framework):
             context["dataloader_state_dir"] = os.path.join(save, os.path.basename(loader_states))
         load.check_step()
         return result
-
-    def _load_loader(
-        self, checkpoints: RoundCheckpoints, original: Callable[..., None], *args: Any, **kwargs: Any
-    ) -> None:
-        loader = stateful_loader(argument(original, "train_iterator", args, kwargs))
-        checkpoints.load.restore_loader(loader, partial(original, *args, **kwargs))
 
     def _save(self, checkpoints: RoundCheckpoints, original: Callable[..., Any], *args: Any, **kwargs: Any) -> None:
         call = inspect.signature(original).bind(*args, **kwargs)

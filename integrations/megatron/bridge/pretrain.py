@@ -69,7 +69,7 @@ ASYNC_WORKERS = Internals(
 REQUIRED = (BRIDGE, SAVE_SECTION, ASYNC_WORKERS, CHECKPOINT_INTERNALS, RERUNS)
 """All that a round may require, depending on the configuration."""
 OPTIONAL_INTERNALS = ("_tensorboard_logger",)
-BLOCKS = ("ft", "nvrx_straggler", "inprocess_restart", "rerun_state_machine", "train", "checkpoint")
+BLOCKS = ("ft", "nvrx_straggler", "inprocess_restart", "rerun_state_machine", "train", "checkpoint", "dataset")
 NVLS = "NCCL_NVLS_ENABLE"
 
 _hidden = Patches()

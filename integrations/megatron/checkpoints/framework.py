@@ -71,10 +71,6 @@ class Framework(ABC):
         """Whether the framework saves and restores an external loader that has `save_state` and `restore_state`."""
         return False
 
-    def is_at_beginning(self, loader: object) -> bool:
-        """Whether an external loader is known to be at the start of its data."""
-        return False
-
     def option(self, name: str, value: object = None) -> str:
         """Return a checkpoint option as the user writes it, with its value unless that is None."""
         if value is None:

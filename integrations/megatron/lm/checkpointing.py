@@ -14,6 +14,7 @@ from functools import partial
 from importlib import import_module
 from typing import Any
 
+from ....protocol.host.paths import is_same_directory
 from ....protocol.patching.internals import Internals
 from ....protocol.patching.patches import Patches, argument, ignored, imported_value
 from ....worker_runtime import Round
@@ -41,9 +42,10 @@ from ..checkpoints.perdure_writer.saved_state import WrittenState
 from ..checkpoints.perdure_writer.version_checks import unknown_option
 from ..checkpoints.resume.loading import LOCAL_MANAGER, WITHOUT_FILES
 from ..checkpoints.round_setup import CallCheckpoints, RoundCheckpoints
-from ..checkpoints.standbys.eligibility import StandbySupport, standby_support
+from ..checkpoints.standbys.eligibility import StandbySupport, has_external_loader, standby_support
 from ..checkpoints.writer_choice import CONSENT, WriterChoice, objection_to_default, with_precision
 from ..commands import SAVE_NOW
+from ..energon import LOAD_LOADER, keep_loader_states
 from ..options.kept import KEPT_OPTIONS
 from ..protocols import Config, SaveQueue, TrainContext
 from ..settings import warn_of_failing_resumes, warn_once
@@ -145,8 +147,18 @@ def checkpoints_of(config: Config, container: Any, given: Mapping[str, Any], cal
     if setup := _uncovered_setup(container, given):
         support = StandbySupport(f"they do not support {setup}")
     else:
-        support = standby_support(config, callback=callback or _wrapped_save())
+        support = standby_support(
+            config, callback=callback or _wrapped_save(), restores_loader=_restores_loader(config)
+        )
     return CallCheckpoints(config.checkpoint, choice, find_objection, support, has_peft=config.peft is not None)
+
+
+def _restores_loader(config: Any) -> bool:
+    """Whether Megatron-LM writes the state of an external loader, and reads it from the same directory."""
+    if not hasattr(import_module(LOOP), LOAD_LOADER) or not has_external_loader(config):
+        return False
+    written = config.dataset.dataloader_save
+    return bool(written) and is_same_directory(written, config.dataset.dataloader_load or written)
 
 
 def _owner_of_save() -> Any:
@@ -235,6 +247,10 @@ class MegatronLM(Framework):
     @property
     def consumed_validation_samples(self) -> int:
         return consumed_validation_samples()
+
+    @property
+    def restores_loader(self) -> bool:
+        return _restores_loader(self.config)
 
     def option(self, name: str, value: object = None) -> str:
         if self.is_recipe:
@@ -393,6 +409,8 @@ class MegatronLM(Framework):
             patches.replace(import_module(LOCAL_MANAGERS), "LocalCheckpointManager", ignored)
         if checkpoints.writer is not None and not is_unified():
             patches.wrap(import_module(ASYNC_SAVES), "maybe_finalize_async_save", finalize, also_in=IMPORTERS)
+        if self.restores_loader:
+            keep_loader_states(patches, loop, checkpoints.load)
         check_before_first_step(loop, patches, self.config)
 
     def _set_up(self, checkpoints: RoundCheckpoints, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:

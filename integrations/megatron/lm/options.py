@@ -76,7 +76,7 @@ class _Blocks:
         block = self._find(PLACES.get(name, name))
         if self._args is not None:
             return MegatronOptions(self._args, block)
-        if name == "dataset":  # a copy, because the adapter only reads this block
+        if name == "dataset":  # a copy; see `loader_options`
             dataset = self._find("data.dataset") or SimpleNamespace()
             return SimpleNamespace(**fields_of(dataset) | fields_of(block))
         return block
@@ -89,6 +89,11 @@ class _Blocks:
 def as_bridge_config(args: object, container: object) -> Config:
     """Return a view with the blocks of Bridge's `ConfigContainer`. args: None for a recipe."""
     return cast(Config, _Blocks(args, container))
+
+
+def loader_options(args: object, container: Any) -> Any:
+    """Return the options of the data loader, in a form that can be written to."""
+    return container.data.dataloader if args is None else as_bridge_config(args, container).dataset
 
 
 def built_options(args: Any, container: object) -> BuiltOptions:

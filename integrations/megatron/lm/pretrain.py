@@ -46,7 +46,7 @@ from ..skips import skip_steps
 from ..tested_versions import CORES, RUN_UNMODIFIED, refuse_pretrain
 from ..world_sizes import allowed_sizes
 from .checkpointing import CHECKPOINT_INTERNALS, MegatronLM, checkpoints_of, is_frozen, recipe_digest
-from .options import TRAINING, as_bridge_config, built_options, global_variable, put_back_early
+from .options import TRAINING, as_bridge_config, built_options, global_variable, loader_options, put_back_early
 from .steps import finished_steps, last_step
 
 HOOKS = (*STEP_HOOKS, *EVAL_HOOKS, *SAVE_HOOKS)
@@ -169,6 +169,7 @@ class _MegatronLMPretraining(Pretraining):
             restart = {name.removeprefix(prefix): value for name, value in arguments if name.startswith(prefix)}
             restart["enabled"] = restart.pop("restart")
             blocks["inprocess_restart"] = SimpleNamespace(**restart)
+        blocks["dataset"] = loader_options(self._args, self._container)
         return blocks | {name: getattr(config, name) for name in ("rerun_state_machine", "train", "checkpoint")}
 
     def _call_checkpoints(self) -> CallCheckpoints | None:

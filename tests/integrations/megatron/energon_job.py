@@ -74,7 +74,7 @@ class LoaderFaults(tiny_bridge.Faults):
 
 def report_states(corrects):
     """Print whether a state from each batch after a restore continues with the right batches."""
-    from perdure.integrations.megatron.bridge.energon import correct_early_states
+    from perdure.integrations.megatron.energon import correct_early_states
     from perdure.protocol.patching.patches import Patches
 
     def take(loader, count):

@@ -181,6 +181,14 @@ def test_the_scripts_own_manager_saves_and_loads_every_checkpoint(pretrain, plai
     assert_same_training(job, alone(plain, given))
 
 
+def test_a_standby_checkpoint_has_the_state_of_an_external_loader(pretrain, plain):
+    given = recipe("dp", ["barrier:11", "raise:0:11"], checkpoint={"save_interval": 500}, shuffles=True)
+    job = run(pretrain, given, standby_interval=1)
+    assert resumed_from(job)[1] >= 9
+    assert not lines(job, "has started over")
+    assert_same_training(job, alone(plain, given))
+
+
 def test_plain_megatron_continues_from_the_writer_that_a_recipe_has_named(pretrain, plain, tmp_path):
     checkpoint = {"fully_parallel_save": False, "save_retain_interval": 4, "save_interval": 2}
     given = recipe("dp", checkpoint=checkpoint | WRITER, train={"exit_interval": 8})

@@ -5,6 +5,7 @@ blocks: fields by the block of the container, such as {"data.dataloader": {"num_
     transformer. The file edits.json may have more.
 overrides: as on the command line of Megatron-LM's run_recipe.py
 recipe: a key of `PRECISIONS`, for Transformer Engine's layers
+shuffles: use an external loader whose position only its own state gives
 lora: train LoRA adapters
 manager: the script has its own checkpoint manager, which is `named` in the configuration or `installed` by a callback
 
@@ -16,6 +17,7 @@ import hashlib
 import json
 import os
 import sys
+from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
@@ -34,6 +36,7 @@ from megatron.training.api import pretrain
 from megatron.training.callbacks import CallbackManager
 from megatron.training.checkpoint_manager import DefaultCheckpointManager, set_checkpoint_manager
 from megatron.training.config.utils import apply_config_overrides
+from megatron.training.datasets.base import DATASET_PROVIDERS, CustomDatasetConfig
 from megatron.training.forward_steps.llm_step import forward_step
 from megatron.training.models.gpt import GPTModelConfig
 from megatron.training.peft import LoRAConfig
@@ -60,6 +63,34 @@ class OwnManager(DefaultCheckpointManager):
         assert not step or Path(f"own{step}").exists()
         report("own load", step=step)
         return step, operations
+
+
+@dataclass
+class RandomTokens(CustomDatasetConfig):
+    sequence_length = 16
+
+    def validate(self): ...
+
+
+class RandomLoader:
+    def __init__(self):
+        self._generator = torch.Generator().manual_seed(torch.distributed.get_rank())
+
+    def __next__(self):
+        tokens = torch.randint(40, (2, 17), generator=self._generator)
+        positions = torch.arange(16).repeat(2, 1)
+        return {
+            "tokens": tokens[:, :-1],
+            "labels": tokens[:, 1:],
+            "position_ids": positions,
+            "loss_mask": torch.ones(2, 16),
+        }
+
+    def save_state(self):
+        return self._generator.get_state()
+
+    def restore_state(self, state):
+        self._generator.set_state(state)
 
 
 def report(word, **facts):
@@ -98,6 +129,11 @@ def configuration(given):
         tokenizer=blocks.TokenizerConfig(tokenizer_type="NullTokenizer", vocab_size=255),
         checkpoint=blocks.CheckpointConfig(save="checkpoints", load="checkpoints", save_interval=4),
     )
+    if given.get("shuffles"):
+        DATASET_PROVIDERS[RandomTokens] = lambda *args, **kwargs: (RandomLoader(), None, None)
+        config.data.dataset = RandomTokens()
+        config.data.dataloader = blocks.DataloaderConfig(dataloader_type="external", dataloader_save="loaders")
+        config.validation.eval_iters = 0
     if given.get("lora"):
         config.model.peft = LoRAConfig(dim=16, dropout=0.1)
     if given.get("manager") == "named":

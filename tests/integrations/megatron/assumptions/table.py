@@ -207,7 +207,7 @@ ASSUMPTIONS = (
         "The builder returns an external training loader first and the validation loader second, each in a "
         "RerunDataIterator or a list of them. Bridge restores only a single training loader with restore_state, from a "
         "directory that is named after the step.",
-        ("checkpoints/resume/external_loader.py", "bridge/energon.py"),
+        ("checkpoints/resume/external_loader.py", "energon.py"),
         (
             "megatron.bridge.data.loaders:build_train_valid_test_data_iterators",
             f"{LM}.training:build_train_valid_test_data_iterators",

@@ -1,4 +1,4 @@
-"""Lets Bridge save and restore the true state of an Energon loader.
+"""Lets Megatron save and restore the true state of an Energon loader.
 
 Bridge saves only a loader that has `save_state`. Its builder of version 0.6 and its providers for diffusion models pass
 on `iter(loader)`, a generator without that method. So the loader becomes its own iterator. A provider may also have
@@ -13,16 +13,19 @@ import copy
 import inspect
 import os
 from collections.abc import Callable
+from functools import partial
 from importlib import import_module
 from itertools import repeat
 from types import ModuleType
 from typing import Any
 from weakref import WeakKeyDictionary
 
-from ....checkpoint_io.format.names import committed_name
-from ....protocol.patching.patches import Patches, argument, imported_value
-from ....worker_runtime.training.boundary.files import is_url
-from ..checkpoints.resume.external_loader import BUILD_ITERATORS
+from ...checkpoint_io.format.names import committed_name
+from ...protocol.patching.patches import Patches, argument, imported_value
+from ...worker_runtime.training.boundary.files import is_url
+from .checkpoints.resume.external_loader import BUILD_ITERATORS
+from .checkpoints.resume.loading import CheckpointLoad
+from .checkpoints.standbys.local_save import stateful_loader
 
 LOADERS = "megatron.energon.savable_loader"
 BUILDER_MODULE = "megatron.bridge.data.loaders"
@@ -31,11 +34,21 @@ WRAPPER = "EnergonDataloader"
 LOAD_LOADER = "maybe_load_dataloader_state"
 
 
-def keep_loader_states(patches: Patches, setup: ModuleType) -> None:
-    """Apply all of this module's patches until `patches` ends. setup: Bridge's module that calls `LOAD_LOADER`"""
+def keep_loader_states(patches: Patches, caller: ModuleType, load: CheckpointLoad) -> None:
+    """Restore the loader from any kind of checkpoint in this round. caller: the module that calls `LOAD_LOADER`"""
+
+    def load_loader(original: Callable[..., None], *args: Any, **kwargs: Any) -> None:
+        loader = stateful_loader(argument(original, "train_iterator", args, kwargs))
+        load.restore_loader(loader, partial(original, *args, **kwargs))
+
+    patches.wrap(caller, LOAD_LOADER, load_loader)
+    correct_early_states(patches)
+
+
+def repair_bridges_loaders(patches: Patches, setup: ModuleType) -> None:
+    """Call this before `keep_loader_states`. setup: Bridge's module that calls `LOAD_LOADER`"""
     _keep_state_reachable(patches)
     patches.wrap(setup, LOAD_LOADER, _load_if_saved)
-    correct_early_states(patches)
 
 
 def _keep_state_reachable(patches: Patches) -> None:
