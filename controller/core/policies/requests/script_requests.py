@@ -30,7 +30,6 @@ from .....protocol.config.rules import (
     world_violations,
 )
 from .....protocol.control.script_requests import (
-    MEGATRON_BLOCKS,
     MEGATRON_SAVE,
     OPTIONAL_SAVE,
     STANDBY_ON_REQUEST,
@@ -46,6 +45,7 @@ from ...state.events import DirectoriesUnwritable, InventoryReceived, RestartRes
 from ...state.job_state import JobState
 from ...state.phase import ENDING, JobPhase
 from ...state.script import IMPLIED, SCRIPT
+from ..processes import editions
 from . import chaos
 from .operator_settings import OPERATOR
 
@@ -328,9 +328,6 @@ def _too_late(job: JobState, settings: Settings, changed: list[str]) -> Iterator
         elif job.round.is_unmodified_script and job.preview is not None:
             why = "the script calls init_process_group before its resilient function"
             fix = "create the process group inside of it"
-            if MEGATRON_BLOCKS in job.script.asked:
-                why = "the script has run unmodified between its init_process_group and pretrain()"
-                fix = "import perdure.megatron first, and raise startup_timeout and forming_timeout for a long set-up"
             yield Violation((name,), f"this cannot take effect, because {why}", fix)
             return
         elif job.round.is_unmodified_script and (name in directories or not can_restart):
@@ -366,7 +363,7 @@ def on_restriction(job: JobState, event: RestartRestricted) -> None:
 
 def end_if_restart_is_forbidden(job: JobState) -> bool:
     """End the job instead of planning a restart, if a rank has asked for that."""
-    if job.script.refusal:
+    if job.script.refusal and not editions.excuses_refusal(job):
         return job.end(ExitCode.FAILED, job.script.refusal)
     why = job.script.forbids_restart
     if not why or not job.round.assignments:  # the first round is no restart
