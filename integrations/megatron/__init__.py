@@ -8,8 +8,7 @@ import sys
 from collections.abc import Callable
 from functools import partial
 
-from ...protocol.frameworks import DETECTED
-from ...protocol.patching.internals import Internals, UnsupportedVersion
+from ...protocol.patching.internals import UnsupportedVersion
 from ...protocol.patching.patches import PERMANENT
 from ...worker_runtime import NotSupervised, require
 from ...worker_runtime.training.rank_reads import RankReads, watch_rank_reads
@@ -19,13 +18,16 @@ from .data_files import write_data_files_whole
 from .log_files import guard_event_files
 from .options.command_line import CommandLine
 from .overrides import watch_overrides
-from .tested_versions import refuse_pretrain, why_too_old
+from .tested_versions import refuse_pretrain, why_refused
 
 __all__ = ["CheckpointManager", "UnsupportedVersion", "enable"]
 
 if "PERDURE_JOB" in os.environ:  # a script may create its process group or read RANK before it calls `enable`
     watch_script_group()
     watch_rank_reads()
+
+SECOND_PROGRAM = "an earlier program of the job's command has called pretrain(): to protect both, give each its own job"
+"""The adapter counts the calls of `pretrain()` in its own process."""
 
 
 class _Adapter:
@@ -36,11 +38,8 @@ def enable() -> None:
     """Make `pretrain()` of Megatron Bridge or Megatron-LM run under perdure's restarts, timeouts and stops.
 
     Call this once before `pretrain()`, either before or after Megatron is imported. Without `perdure run`, it prints a
-    notice and leaves Megatron unchanged.
-
-    Raises:
-        UnsupportedVersion: If Megatron lacks a function that perdure replaces. If Megatron is imported later, the
-            import raises this error.
+    notice and leaves Megatron unchanged. If Megatron lacks one of the adapter's hooks, `pretrain()` raises
+    `UnsupportedVersion`, and the job ends with code 78.
 
     Example:
         ```python
@@ -63,7 +62,6 @@ def enable() -> None:
 def install_at_call() -> None:
     """Install the adapter for a script that is calling `pretrain()`, unless it has one (`attach/calls.py`)."""
     if not _Adapter.is_installed:
-        os.environ.setdefault(DETECTED, "1")
         RankReads.has_read = True  # nothing has watched the script so far
         install_when_imported()
 
@@ -94,48 +92,33 @@ def _update_alias(api: object) -> None:
 
 
 def _install_bridge(module: object) -> None:
-    from .bridge.pretrain import REQUIRED, install
+    from .bridge.pretrain import BRIDGE, install
 
-    if why := why_too_old(is_bridge=True):
+    if why := why_refused(BRIDGE, is_bridge=True):
         # `pretrain()` begins with this call, which also reaches a module that has imported `pretrain` before `enable`.
         entry = "runtime_config_update" if hasattr(module, "runtime_config_update") else "pretrain"
         PERMANENT.before(module, entry, partial(refuse_pretrain, why))
-    elif why := _why_unserved(REQUIRED):
-        run_unmodified(why)
+    elif follows_other_program():
+        run_unmodified(SECOND_PROGRAM)
     else:
         install()
 
 
 def _install_megatron_lm(module: object) -> None:
-    from .lm.pretrain import EVERYWHERE, REQUIRED, install, remove_restart_wrapper
+    from .lm.pretrain import EVERYWHERE, MEGATRON_LM, install, remove_restart_wrapper
 
-    owner = sys.modules.get("megatron.training.training", module)
-    if not hasattr(owner, "pretrain"):
-        return
-    if refusal := why_too_old(is_bridge=False):
-        PERMANENT.wrap(owner, "pretrain", partial(refuse_pretrain, refusal), also_in=EVERYWHERE)
-        remove_restart_wrapper()  # it would catch the refusal, and call `pretrain()` again
-        return
-    why = _why_unserved(REQUIRED)
-    if why is None:
-        install()
-        return
-
-    def pretrain(original: Callable[..., object], *args: object, **kwargs: object) -> object:
-        run_unmodified(why)
+    def pretrain_unmodified(original: Callable[..., object], *args: object, **kwargs: object) -> object:
+        run_unmodified(SECOND_PROGRAM)
         return original(*args, **kwargs)
 
     # Only the call counts, because Bridge imports this package too.
-    PERMANENT.wrap(owner, "pretrain", pretrain, also_in=EVERYWHERE)
-
-
-def _why_unserved(required: tuple[Internals, ...]) -> str | None:
-    """Return why the adapter cannot serve the script, or None."""
-    if follows_other_program():  # the adapter counts the calls of `pretrain()` in its process
-        return "an earlier program of the job's command has called pretrain(): to protect both, give each its own job"
-    if DETECTED not in os.environ:  # a user who has asked for the adapter gets UnsupportedVersion
-        return None
-    for internals in required:
-        if missing := internals.missing():
-            return f"this version of {internals.package} lacks {missing[0]}, which perdure's adapter needs"
-    return None
+    owner = sys.modules.get("megatron.training.training", module)
+    if not hasattr(owner, "pretrain"):
+        return
+    if why := why_refused(MEGATRON_LM, is_bridge=False):
+        PERMANENT.wrap(owner, "pretrain", partial(refuse_pretrain, why), also_in=EVERYWHERE)
+        remove_restart_wrapper()  # it would catch the refusal, and call `pretrain()` again
+    elif follows_other_program():
+        PERMANENT.wrap(owner, "pretrain", pretrain_unmodified, also_in=EVERYWHERE)
+    else:
+        install()

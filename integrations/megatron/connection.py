@@ -4,15 +4,14 @@ The names of the hooks are checked before a round. But a new version may keep a 
 would then train without its resume, its timeouts or its stops, and nothing would show that until the first fault.
 """
 
-import sys
+import inspect
 from importlib import import_module
 from types import FrameType
 
 from ...protocol.patching.patches import Patches
-from .checkpoints.framework import Framework
 from .checkpoints.round_setup import RoundCheckpoints
 from .progress import LoopProgress
-from .tested_versions import RUN_UNMODIFIED, refuse_pretrain
+from .tested_versions import refuse_pretrain, unconnected
 
 OPTIMIZERS = "megatron.core.optimizer.optimizer"
 STEPPING = ("MixedPrecisionOptimizer", "FP32Optimizer", "ChainedOptimizer")
@@ -22,7 +21,7 @@ ROUND_MODULE = f"{__package__}.pretraining"
 
 
 def require_connection(
-    patches: Patches, framework: Framework, progress: LoopProgress, checkpoints: RoundCheckpoints | None
+    patches: Patches, progress: LoopProgress, checkpoints: RoundCheckpoints | None, *, is_bridge: bool
 ) -> None:
     """Check the updates of Megatron's loop until one of its steps has passed all hooks."""
 
@@ -37,11 +36,8 @@ def require_connection(
             hook = "the end of a step"
         else:
             return
-        if _is_called_by_megatron(sys._getframe()):
-            refuse_pretrain(
-                f"{framework.release} trains without calling perdure's hook for {hook}, so the job would be "
-                f"unprotected: use a version that perdure is tested with, or {RUN_UNMODIFIED}"
-            )
+        if _is_called_by_megatron(inspect.currentframe()):
+            refuse_pretrain(unconnected(f"trains without calling perdure's hook for {hook}", is_bridge=is_bridge))
 
     module = import_module(OPTIMIZERS)
     for name in STEPPING:

@@ -20,11 +20,7 @@ from .checkpoints.origin import is_evaluation
 from .data_order import BUILD_LOADERS
 
 SAMPLER = "MegatronPretrainingSampler"
-SAMPLER_MODULES = (
-    "megatron.bridge.data.samplers",
-    "megatron.training.datasets.data_samplers",
-    "megatron.legacy.data.data_samplers",
-)
+SAMPLER_MODULES = ("megatron.bridge.data.samplers", "megatron.training.datasets.data_samplers")
 
 
 def watch_end_of_data(patches: Patches, module: object, framework: Framework) -> None:

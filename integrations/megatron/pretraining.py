@@ -15,6 +15,7 @@ from functools import partial
 from importlib import import_module
 from typing import Any, ClassVar
 
+from ...protocol.patching.internals import UnsupportedVersion
 from ...protocol.patching.patches import Patches
 from ...worker_runtime import Round
 from ...worker_runtime.training.job_requests import configure
@@ -51,6 +52,7 @@ from .settings import (
     script_settings,
     set_options,
 )
+from .tested_versions import refuse_pretrain, unconnected
 from .world_sizes import group_size
 
 
@@ -62,6 +64,7 @@ class Pretraining(ABC):
         options: The options that the job keeps.
     """
 
+    is_bridge: ClassVar[bool]
     loop_module: ClassVar[str]
     """The module with the functions `train` and `checkpoint_and_decide_exit`."""
     loaders_module: ClassVar[str]
@@ -101,18 +104,20 @@ class Pretraining(ABC):
             use_jobs_paths(self.config.checkpoint)
             self._settle_options(round)
             adopt_job_settings(self.blocks, round)
-            framework = self._connect_loop(progress, patches)
-            checkpoints = None
-            if self._checkpoints is not None:
-                checkpoints = self._checkpoints.begin_round(round, framework)
-            self._add_features(progress, patches, framework, checkpoints)
+            try:
+                self._connect(progress, patches)
+            except UnsupportedVersion as error:
+                refuse_pretrain(unconnected(f"lacks a hook for this job ({error})", is_bridge=self.is_bridge))
             self._train(round, patches)
 
-    def _add_features(
-        self, progress: LoopProgress, patches: Patches, framework: Framework, checkpoints: RoundCheckpoints | None
-    ) -> None:
+    def _connect(self, progress: LoopProgress, patches: Patches) -> None:
+        """Add all features to the round. Raises UnsupportedVersion."""
         round = progress.round
         config = self.config
+        framework = self._connect_loop(progress, patches)
+        checkpoints = None
+        if self._checkpoints is not None:
+            checkpoints = self._checkpoints.begin_round(round, framework)
         loop = import_module(self.loop_module)
         loaders = import_module(self.loaders_module)
         install_reruns(patches, config.rerun_state_machine.rerun_mode)
@@ -131,7 +136,7 @@ class Pretraining(ABC):
             follow = partial(follow_external_loader, patches, round, framework, checkpoints.load, loaders, loop)
             follow(remedy=framework.loader_remedy, is_at_beginning=is_at_beginning)
         AfterStep(loop, framework, progress, checkpoints).connect(patches)
-        require_connection(patches, framework, progress, checkpoints)
+        require_connection(patches, progress, checkpoints, is_bridge=self.is_bridge)
         log_features(self.blocks, round, checkpoints)
 
     # ---- the framework's part, in the order of the calls ----------------------------------------------------------

@@ -58,6 +58,7 @@ class Config(Protocol):
     checkpoint: CheckpointOptions
     train: TrainOptions
     model: Any
+    dataset: Any
     optimizer: Any
     ddp: Any
     dist: Any

@@ -10,7 +10,7 @@ from importlib import import_module
 from typing import NamedTuple, NoReturn
 
 from ...protocol.host.versions import numbers
-from ...protocol.patching.internals import UnsupportedVersion
+from ...protocol.patching.internals import Internals, UnsupportedVersion
 from ...worker_runtime.training.job_requests import refuse_command
 
 
@@ -48,6 +48,23 @@ def refuse_pretrain(why: str, /, *args: object, **kwargs: object) -> NoReturn:
     raise UnsupportedVersion(why)
 
 
+def why_refused(internals: Internals, *, is_bridge: bool) -> str | None:
+    """Return the message for a job whose Megatron is older than `OLDEST`, or lacks one of these hooks."""
+    if why := why_too_old(is_bridge=is_bridge):
+        return why
+    if missing := internals.missing():
+        return unconnected(f"lacks {missing[0]}", is_bridge=is_bridge)
+    return None
+
+
+def unconnected(what: str, *, is_bridge: bool) -> str:
+    """Return the message for a version that the adapter cannot connect to. what: what that version lacks or does."""
+    title, package = ("Megatron Bridge", "megatron.bridge") if is_bridge else ("Megatron-LM", "megatron.core")
+    version = _version_of(package) or "without a version"
+    fix = f"use a version that perdure is tested with ({BRIDGES if is_bridge else CORES}), or {RUN_UNMODIFIED}"
+    return f"{title} {version} {what}, so the job would be unprotected: {fix}"
+
+
 def why_too_old(*, is_bridge: bool) -> str | None:
     """Return the message for a job whose Bridge or Megatron-LM is older than `OLDEST`, or None."""
     found = _if_older("megatron-core", "megatron.core", OLDEST.core)
@@ -62,12 +79,17 @@ def why_too_old(*, is_bridge: bool) -> str | None:
 
 
 def _if_older(title: str, package: str, oldest: str) -> str | None:
-    """Name the version of the package if its series is older. Unlike a wheel's metadata, this covers a checkout."""
-    try:
-        version: str = import_module(f"{package}.package_info").__version__
-    except (ModuleNotFoundError, AttributeError):  # a fork without a version is judged by its names
-        return None
+    """Name the version of the package if its series is older. A fork without a version is judged by its names."""
+    version = _version_of(package)
     series = numbers(version)[:2]
     if series and series < numbers(oldest)[:2]:
         return f"{title} {version}"
     return None
+
+
+def _version_of(package: str) -> str:
+    """Unlike a wheel's metadata, this covers a checkout. Empty if the package has no version."""
+    try:
+        return import_module(f"{package}.package_info").__version__
+    except (ModuleNotFoundError, AttributeError):
+        return ""

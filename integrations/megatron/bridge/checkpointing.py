@@ -39,7 +39,7 @@ from ..checkpoints.perdure_writer.version_checks import (
 )
 from ..checkpoints.perdure_writer.writer import PerdureWriter
 from ..checkpoints.resume.loading import WITHOUT_FILES
-from ..checkpoints.round_setup import CallCheckpoints, RoundCheckpoints
+from ..checkpoints.round_setup import CallCheckpoints, RoundCheckpoints, choice_of
 from ..checkpoints.standbys.eligibility import StandbySupport, has_external_loader, standby_support
 from ..checkpoints.writer_choice import CONSENT, WriterChoice, objection_to_default, with_precision
 from ..energon import LOAD_LOADER, keep_loader_states, repair_bridges_loaders
@@ -85,7 +85,7 @@ WRITER_INTERNALS = Internals(
 
 def checkpoints_of(config: Config, callbacks: Any) -> CallCheckpoints:
     """Return the checkpoints of a call of `pretrain()` with this configuration and `CallbackManager`."""
-    choice = WriterChoice.of(config)
+    choice = choice_of(config)
 
     def find_objection() -> str | None:
         if choice is WriterChoice.DEFAULT and (why := _objection_to_default(config, callbacks)):
@@ -149,10 +149,6 @@ class Bridge(Framework):
         self._callbacks = callbacks
         self._bridge: Any = import_module(CHECKPOINTING)
         self._router_buffers = RouterBuffers()
-
-    @property
-    def release(self) -> str:
-        return bridge_release()
 
     @property
     def step(self) -> int:

@@ -31,12 +31,11 @@ from ..overrides import complete_overrides
 from ..pretraining import Pretraining, callbacks_before, hiding_most_recent_k
 from ..progress import EVAL_HOOKS, SAVE_HOOKS, SIGNAL_HANDLER, LoopProgress, refuse_nesting
 from ..protocols import BridgeGlobals, Config
-from ..reruns import RERUNS
 from ..settings import Blocks, first_start_time, warn_once
 from ..skips import skip_steps
 from ..tested_versions import BRIDGES
 from ..world_sizes import allowed_sizes
-from .checkpointing import CHECKPOINT_INTERNALS, Bridge, checkpoints_of
+from .checkpointing import Bridge, checkpoints_of
 from .warm_up import warm_up_stages
 
 TRAINING = "megatron.bridge.training"
@@ -52,13 +51,11 @@ BRIDGE = Internals(
             "runtime_config_update",
         ),
         f"{TRAINING}.train": ("checkpoint_and_decide_exit", SAVE_NOW),
+        f"{TRAINING}.fault_tolerance": (*SAVE_HOOKS, *EVAL_HOOKS),
         f"{TRAINING}.utils.sig_utils": SIGNAL_HANDLER,
         LOADERS: (BUILD_LOADERS,),
     },
     ADVICE,
-)
-SAVE_SECTION = Internals(
-    "perdure.megatron with checkpoints", "Megatron Bridge", {f"{TRAINING}.fault_tolerance": SAVE_HOOKS}, ADVICE
 )
 ASYNC_WORKERS = Internals(
     "perdure.megatron with async_save",
@@ -66,8 +63,6 @@ ASYNC_WORKERS = Internals(
     {f"{TRAINING}.state": members("GlobalState", "async_calls_queue initialize_async_checkpoint_worker")},
     ADVICE,
 )
-REQUIRED = (BRIDGE, SAVE_SECTION, ASYNC_WORKERS, CHECKPOINT_INTERNALS, RERUNS)
-"""All that a round may require, depending on the configuration."""
 OPTIONAL_INTERNALS = ("_tensorboard_logger",)
 BLOCKS = ("ft", "nvrx_straggler", "inprocess_restart", "rerun_state_machine", "train", "checkpoint", "dataset")
 NVLS = "NCCL_NVLS_ENABLE"
@@ -82,8 +77,7 @@ def _module(name: str) -> Any:
 
 @functools.cache
 def install() -> None:
-    """Take over Bridge's `pretrain()`, once. Raises UnsupportedVersion."""
-    BRIDGE.require()
+    """Take over Bridge's `pretrain()`, once. It must have the names of `BRIDGE`."""
     watch_graphs()
     pretrain = _module("pretrain")
     PERMANENT.wrap(pretrain, "_pretrain", functools.partial(_run_resiliently, pretrain.runtime_config_update))
@@ -135,6 +129,7 @@ def _run_resiliently(
 class _BridgePretraining(Pretraining):
     """One call of Bridge's `_pretrain`. Each round has a new `GlobalState`."""
 
+    is_bridge = True
     loop_module = f"{TRAINING}.train"
     loaders_module = LOADERS
 
@@ -252,22 +247,14 @@ def _follow_loop(patches: Patches, progress: LoopProgress, callbacks: Any) -> No
     on("on_train_step_start", progress.on_training_step_start)
     on("on_train_step_end", progress.on_training_step_end)
     on("on_train_end", progress.on_train_end)
-    fault_tolerance = _module("fault_tolerance")
-    hooks = [*SAVE_HOOKS, "shutdown"]
-    if all(hasattr(fault_tolerance, name) for name in EVAL_HOOKS):
-        hooks += EVAL_HOOKS  # unlike callbacks, they also cover the script's own calls of `evaluate()`
-    else:
-        for kind in ("eval", "test"):
-            on(f"on_{kind}_step_start", progress.on_eval_step_start)
-            on(f"on_{kind}_step_end", progress.on_eval_step_end)
-    progress.connect(patches, fault_tolerance, hooks, _module("utils.sig_utils").DistributedSignalHandler)
+    # Unlike callbacks, these hooks also cover the script's own calls of `evaluate()`.
+    hooks = (*SAVE_HOOKS, *EVAL_HOOKS, "shutdown")
+    progress.connect(patches, _module("fault_tolerance"), hooks, _module("utils.sig_utils").DistributedSignalHandler)
 
 
 def _serve_features(patches: Patches, config: Config, state: BridgeGlobals) -> None:
     """Put perdure behind the features that the configuration turns on. Raises UnsupportedVersion."""
     _switch_off(patches, config, "ft", "nvrx_straggler")
-    if config.checkpoint.save:  # without these hooks, a long save would count as a hang
-        SAVE_SECTION.require()
     if config.checkpoint.async_save:
         ASYNC_WORKERS.require()
         patches.wrap(state, "initialize_async_checkpoint_worker", tracking_workers)

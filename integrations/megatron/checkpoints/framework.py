@@ -43,11 +43,6 @@ class Framework(ABC):
 
     @property
     @abstractmethod
-    def release(self) -> str:
-        """The framework's name and version."""
-
-    @property
-    @abstractmethod
     def step(self) -> int:
         """The number of finished steps."""
 

@@ -37,7 +37,7 @@ from ....worker_runtime.training.runtime_notes import (
 )
 from ....worker_runtime.training.script_group import unmodified_rounds
 from ..commands import OWN_ROLLBACK, declare_limits
-from ..protocols import CheckpointOptions, TrainContext
+from ..protocols import CheckpointOptions, Config, TrainContext
 from ..settings import has_automatic_local_interval, warn_of_failing_resumes, warn_once
 from .fp8_pickles import ALLOW_PICKLES, is_refused_by_user
 from .fp8_state import has_unloadable_experts
@@ -52,7 +52,7 @@ from .resume.loading import CheckpointLoad
 from .resume.rollback_base import objection_to_base
 from .standbys.eligibility import StandbySupport, starts_elsewhere
 from .standbys.saving import MegatronStandbys
-from .writer_choice import WriterChoice, blocking_features, has_delayed_scaling, has_foreign_manager
+from .writer_choice import MANAGER, WriterChoice, blocking_features, has_delayed_scaling, has_foreign_manager
 
 
 @dataclass
@@ -116,6 +116,15 @@ class RoundCheckpoints:
         self.writer.on_train_start(context, self.load.chosen)
         if self.load.chosen is not None:
             self.writer.repeat_lost_save()
+
+
+def choice_of(config: Config) -> WriterChoice:
+    manager = getattr(config.checkpoint, "custom_manager_class", None)
+    if manager == MANAGER:
+        return WriterChoice.ASKED_FOR
+    if manager is None and not is_evaluation(config):
+        return WriterChoice.DEFAULT
+    return WriterChoice.OTHER
 
 
 class CallCheckpoints:

@@ -14,7 +14,6 @@ from typing import Any
 from ....protocol.control.script_requests import MEGATRON_UNTESTED
 from ....protocol.patching.patches import PERMANENT, ignored, imported_value
 from ..protocols import CheckpointOptions, Config
-from .origin import is_evaluation
 from .perdure_writer.earlier_bridge import LM_MANAGERS, is_bridges
 from .perdure_writer.version_checks import CHECKPOINTING
 
@@ -82,15 +81,6 @@ class WriterChoice(Enum):
     """perdure's, by naming `CheckpointManager`."""
     OTHER = auto()
     """The framework's or its own, or the script only evaluates."""
-
-    @classmethod
-    def of(cls, config: Config) -> "WriterChoice":
-        manager = getattr(config.checkpoint, "custom_manager_class", None)
-        if manager == MANAGER:
-            return cls.ASKED_FOR
-        if manager is None and not is_evaluation(config):
-            return cls.DEFAULT
-        return cls.OTHER
 
 
 class CheckpointManager:

@@ -41,7 +41,7 @@ from ..checkpoints.perdure_writer.earlier_bridge import LM_MANAGERS, is_unified
 from ..checkpoints.perdure_writer.saved_state import WrittenState
 from ..checkpoints.perdure_writer.version_checks import unknown_option
 from ..checkpoints.resume.loading import LOCAL_MANAGER, WITHOUT_FILES
-from ..checkpoints.round_setup import CallCheckpoints, RoundCheckpoints
+from ..checkpoints.round_setup import CallCheckpoints, RoundCheckpoints, choice_of
 from ..checkpoints.standbys.eligibility import StandbySupport, has_external_loader, standby_support
 from ..checkpoints.writer_choice import CONSENT, WriterChoice, objection_to_default, with_precision
 from ..commands import SAVE_NOW
@@ -125,7 +125,7 @@ def checkpoints_of(config: Config, container: Any, given: Mapping[str, Any], cal
     if callbacks is not None and callbacks.has_callbacks("on_checkpoint_saved"):
         callback = "on_checkpoint_saved"
 
-    choice = WriterChoice.of(config)
+    choice = choice_of(config)
 
     def find_objection() -> str | None:
         if missing := WRITER_INTERNALS.missing():
@@ -227,10 +227,6 @@ class MegatronLM(Framework):
             warn_once(round, f"no local checkpoints are written, because {save} is no directory")
             checkpoint.non_persistent_ckpt_type = None
             checkpoint.non_persistent_save_interval = None
-
-    @property
-    def release(self) -> str:
-        return lm_release()
 
     @property
     def step(self) -> int:

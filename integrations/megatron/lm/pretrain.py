@@ -10,7 +10,6 @@ for one round.
 
 import functools
 import os
-import sys
 from collections.abc import Callable, Generator
 from contextlib import contextmanager
 from importlib import import_module
@@ -40,12 +39,11 @@ from ..options.selection import ARGUMENTS, EARLY, EARLY_FIELDS
 from ..pretraining import Pretraining, callbacks_before, hiding_most_recent_k
 from ..progress import EVAL_HOOKS, SAVE_HOOKS, SIGNAL_HANDLER, STEP_HOOKS, LoopProgress, refuse_nesting
 from ..protocols import Config
-from ..reruns import RERUNS
 from ..settings import Blocks, first_start_time, is_enabled
 from ..skips import skip_steps
 from ..tested_versions import CORES, RUN_UNMODIFIED, refuse_pretrain
 from ..world_sizes import allowed_sizes
-from .checkpointing import CHECKPOINT_INTERNALS, MegatronLM, checkpoints_of, is_frozen, recipe_digest
+from .checkpointing import MegatronLM, checkpoints_of, is_frozen, recipe_digest
 from .options import TRAINING, as_bridge_config, built_options, global_variable, loader_options, put_back_early
 from .steps import finished_steps, last_step
 
@@ -71,8 +69,6 @@ MEGATRON_LM = Internals(
     },
     f"Use a version that perdure is tested with ({CORES}), or run without perdure.megatron",
 )
-REQUIRED = (MEGATRON_LM, CHECKPOINT_INTERNALS, RERUNS)
-"""All that a round may require, depending on the options."""
 OPTIONAL_INTERNALS = ("_GLOBAL_TRAIN_STATE", "_TRAIN_START_TIME")
 EVERYWHERE = ("megatron", "__main__")
 
@@ -83,14 +79,11 @@ def _module(name: str) -> Any:
 
 @functools.cache
 def install() -> None:
-    """Replace the two functions with which a script of Megatron-LM starts training, once."""
-    if hasattr(training := sys.modules.get(f"{TRAINING}.training"), "pretrain"):
-        watch_graphs()
-        PERMANENT.wrap(training, "pretrain", _run_resiliently, also_in=EVERYWHERE)
-        PERMANENT.when_imported(f"{TRAINING}.arguments", _watch_validation)
-        remove_restart_wrapper()
-    else:
-        PERMANENT.before(sys.modules[TRAINING], "pretrain", MEGATRON_LM.require)  # a job of Bridge never calls it
+    """Replace the two functions with which a script starts training, once. It must have the names of `MEGATRON_LM`."""
+    watch_graphs()
+    PERMANENT.wrap(_module("training"), "pretrain", _run_resiliently, also_in=EVERYWHERE)
+    PERMANENT.when_imported(f"{TRAINING}.arguments", _watch_validation)
+    remove_restart_wrapper()
 
 
 def _watch_validation(module: object) -> None:
@@ -123,7 +116,6 @@ def _remove_wrapper(module: object) -> None:
 
 def _run_resiliently(original: Callable[..., None], *args: Any, **kwargs: Any) -> None:
     refuse_nesting()
-    MEGATRON_LM.require()
     if global_variable("_GLOBAL_ARGS") is None and not is_unified():
         refuse_pretrain(
             "the script calls pretrain() without the global arguments, which this version of Megatron-LM needs: call "
@@ -137,6 +129,7 @@ def _run_resiliently(original: Callable[..., None], *args: Any, **kwargs: Any) -
 class _MegatronLMPretraining(Pretraining):
     """One call of Megatron-LM's `pretrain()`. Each round begins with the global variables that the call has found."""
 
+    is_bridge = False
     loop_module = f"{TRAINING}.training"
     loaders_module = loop_module
 

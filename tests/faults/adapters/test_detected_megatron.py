@@ -4,22 +4,11 @@ import sys
 
 import pytest
 
+from ...mentions import Mentions
 from ..harness import DEADLINE_S
 
 pytestmark = pytest.mark.fault
 
-OLD_MEGATRON = """
-import os, torch, torch.distributed as dist
-
-def pretrain():
-    dist.init_process_group("gloo")
-    optimizer = torch.optim.SGD([torch.zeros(1, requires_grad=True)])
-    while os.environ["TORCHELASTIC_RESTART_COUNT"] == "0":
-        optimizer.step()
-        dist.barrier()
-        if os.path.exists("fail"):
-            raise RuntimeError("on purpose")
-"""
 CONVERSION = """
 import os, time, torch.distributed as dist
 
@@ -50,13 +39,15 @@ def test_a_conversion_is_restarted_has_no_timeout_and_completes(launch, tmp_path
     assert "without a call of pretrain()" in job.reason()
 
 
-def test_a_version_that_the_adapter_cannot_serve_runs_unmodified(launch, tmp_path):
+def test_a_version_that_lacks_a_hook_ends_the_job_and_trains_with_plain(launch, tmp_path):
     (tmp_path / "megatron").mkdir()
     (tmp_path / "megatron/__init__.py").touch()
-    (tmp_path / "megatron/training.py").write_text(OLD_MEGATRON)
-    job = start(launch, tmp_path, "from megatron.training import pretrain\npretrain()")
-    job.wait_log("program", "it runs unmodified")
-    (tmp_path / "fail").touch()
+    (tmp_path / "megatron/training.py").write_text("def pretrain():\n    open('trained', 'w').close()")
+    source = "from megatron.training import pretrain\npretrain()"
+    job = start(launch, tmp_path, source)
+    assert job.wait_end(DEADLINE_S) == 78, job.output()
+    assert job.reason() == Mentions("Megatron-LM", "lacks", "--plain")
+    assert not (tmp_path / "trained").exists()
+    job = start(launch, tmp_path, source, plain=True)
     assert job.wait_end(DEADLINE_S) == 0, job.output()
-    assert job.output().count("the script runs unmodified, because this version of Megatron-LM lacks") == 1
-    assert "on purpose" in job.log("fault")[0]["text"]
+    assert (tmp_path / "trained").exists()
