@@ -12,7 +12,12 @@ from ...protocol.patching.internals import UnsupportedVersion
 from ...protocol.patching.patches import PERMANENT
 from ...worker_runtime import NotSupervised, require
 from ...worker_runtime.training.rank_reads import RankReads, watch_rank_reads
-from ...worker_runtime.training.script_group import follows_other_program, run_unmodified, watch_script_group
+from ...worker_runtime.training.script_group import (
+    follows_other_program,
+    is_below_shell,
+    run_unmodified,
+    watch_script_group,
+)
 from .checkpoints.writer_choice import CheckpointManager, allow_manager
 from .data_files import write_data_files_whole
 from .log_files import guard_event_files
@@ -26,7 +31,10 @@ if "PERDURE_JOB" in os.environ:  # a script may create its process group or read
     watch_script_group()
     watch_rank_reads()
 
-SECOND_PROGRAM = "an earlier program of the job's command has called pretrain(): to protect both, give each its own job"
+SECOND_PROGRAM = (
+    "an earlier program of the job's command has called pretrain(), so a fault now ends the job: to protect both, give "
+    "each its own job"
+)
 """The adapter counts the calls of `pretrain()` in its own process."""
 
 
@@ -75,7 +83,7 @@ def install_when_imported() -> None:
     allow_manager()
     watch_script_group()
     watch_rank_reads()
-    if os.getsid(0) != os.getpid():  # the shell that has started this process may have read RANK
+    if is_below_shell():  # the shell may have read RANK
         RankReads.has_read = True
     watch_overrides()
     guard_event_files()

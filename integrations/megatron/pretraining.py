@@ -8,17 +8,22 @@ Each round has new processes, unless the job asks for in-process restarts or the
 stores the tokenizer, timers, the model's callbacks and sizes that depend on the world size there.
 """
 
+import os
+import signal
+import sys
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Generator
 from contextlib import contextmanager
 from functools import partial
 from importlib import import_module
-from typing import Any, ClassVar
+from typing import Any, ClassVar, NoReturn
 
+from ...protocol.exit_codes import ExitCode
 from ...protocol.patching.internals import UnsupportedVersion
 from ...protocol.patching.patches import Patches
 from ...worker_runtime import Round
 from ...worker_runtime.training.job_requests import configure
+from ...worker_runtime.training.script_group import is_below_shell, unmodified_rounds
 from .after_step import AfterStep
 from .autograd_graphs import RoundGraphs
 from .blend_cache import watch_blend
@@ -71,6 +76,7 @@ class Pretraining(ABC):
     """The module that builds the data loaders."""
     config: Config
     options: BuiltOptions
+    _progress: LoopProgress | None = None
 
     def run(self) -> None:
         self._first_size = first_world_size()
@@ -91,6 +97,13 @@ class Pretraining(ABC):
         try:
             finalize = [self._forget_round, RoundGraphs().release]
             in_rounds(pretrain, self.blocks, finalize, can_reuse=self._can_reuse_process())
+        except SystemExit as error:
+            if not error.code and self._progress is not None and self._progress.stops and is_below_shell():
+                _exit_as_stopped(holds_shell=self._is_attached_late)
+            raise
+        else:
+            if is_below_shell():  # after a requeue, the shell's first call may be that of its next training
+                KEPT_OPTIONS.discard_call()
         finally:
             self._end_call()
             KEPT_OPTIONS.end_call(self.options)
@@ -99,6 +112,8 @@ class Pretraining(ABC):
         self._begin_round(round)
         self._save.compare(round)
         progress = LoopProgress(round, self._finished_steps, uses_sections=is_enabled(self.blocks, "ft"))
+        self._progress = progress
+        self._is_attached_late = unmodified_rounds() > 0
         with progress, Patches() as patches:
             progress.relax_setup(self.config.dist)
             use_jobs_paths(self.config.checkpoint)
@@ -193,6 +208,16 @@ class Pretraining(ABC):
     @abstractmethod
     def _end_call(self) -> None:
         """End the workers of the last round."""
+
+
+def _exit_as_stopped(*, holds_shell: bool) -> NoReturn:
+    """Megatron exits with 0 at a stop, and a shell's next command would take the training for finished.
+
+    holds_shell: the agent ends the shell after this process, and it must begin no command until then.
+    """
+    if holds_shell:
+        os.kill(os.getppid(), signal.SIGSTOP)
+    sys.exit(int(ExitCode.TERMINATED))
 
 
 @contextmanager

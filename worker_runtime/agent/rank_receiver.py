@@ -190,7 +190,7 @@ class RankReceiver:
                 await trio.lowlevel.wait_readable(pidfd)
             finally:
                 os.close(pidfd)
-        self._machine.note_trainer_exit(process.slot, process.generation, time.monotonic())
+        self._context.do(self._machine.note_trainer_exit(process.slot, process.generation, time.monotonic()))
 
     def report_saves(self, reports: tuple[SaveReport, ...]) -> None:
         """Send checkpoint reports to the controller, if there are any."""

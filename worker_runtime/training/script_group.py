@@ -26,7 +26,14 @@ from ..rank.process_hooks import current_round
 from ..rank.reuse.leftover_groups import LeftoverGroups
 from ..shared.beat_page import W_EXPECTS_FUNCTION
 
-__all__ = ["ScriptGroup", "follows_other_program", "run_unmodified", "unmodified_rounds", "watch_script_group"]
+__all__ = [
+    "ScriptGroup",
+    "follows_other_program",
+    "is_below_shell",
+    "run_unmodified",
+    "unmodified_rounds",
+    "watch_script_group",
+]
 
 
 class ScriptGroup:
@@ -91,6 +98,11 @@ def watch_script_group() -> None:
 
     PERMANENT.when_imported(STORE[0], watch_stores)
     PERMANENT.when_imported(HELPER[0], watch_groups)
+
+
+def is_below_shell() -> bool:
+    """Whether the job's command has started this process as its child. Each rank's command leads its own session."""
+    return os.getsid(0) != os.getpid()
 
 
 def unmodified_rounds() -> int:

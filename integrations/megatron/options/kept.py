@@ -32,7 +32,7 @@ from ..checkpoints.origin import Origin
 from .built import BuiltOptions, is_data
 from .command_line import CommandLine
 from .paths import Sizes, find_moved, has_files, measure, possible_paths, with_paths
-from .record import Digests, Record, read_record, write_record
+from .record import Digests, Record, delete_record, read_record, write_record
 from .selection import DATA, WORKERS
 from .values import Values
 
@@ -106,6 +106,11 @@ class KeptOptions:
         if digests is None:
             return origin
         return replace(origin, recipe=digests.recipe, data=digests.data)
+
+    def discard_call(self) -> None:
+        """Delete the record of a call whose training has finished."""
+        if (edition := edition_of_process()) is not None:
+            delete_record(edition, self._call)
 
     def end_call(self, options: BuiltOptions) -> None:
         """Go on to the next call. options: those that Megatron has used."""

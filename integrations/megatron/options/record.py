@@ -83,6 +83,14 @@ def write_record(edition: Edition, call: int, record: Record) -> None:
         _warn("write", path, error)
 
 
+def delete_record(edition: Edition, call: int) -> None:
+    path = _path(edition, call)
+    try:
+        path.unlink(missing_ok=True)
+    except OSError as error:
+        _warn("delete", path, error)
+
+
 def write_listing(edition: Edition, text: str) -> Path:
     """Return a file with this list of data files, for Megatron to read. Raises OSError."""
     data = text.encode()

@@ -29,7 +29,8 @@ HEAD = """
             if exits:
                 sys.exit(0)
 
-        in_rounds(train, {"inprocess_restart": types.SimpleNamespace(enabled=bool(restart), **restart)}, [], can_reuse=True)
+        blocks = {"inprocess_restart": types.SimpleNamespace(enabled=bool(restart), **restart)}
+        in_rounds(train, blocks, [], can_reuse=True)
 """
 
 

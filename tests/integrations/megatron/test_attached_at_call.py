@@ -83,6 +83,37 @@ def test_a_shell_script_goes_on_after_its_training(launch, gpus, temporary, tmp_
     assert "an earlier program of the job's command has called pretrain()" in job.output()
 
 
+def test_a_stop_ends_a_shell_script_and_its_next_training_gets_its_own_options(launch, gpus, temporary, tmp_path):
+    """The script has no `set -e`. Both trainings have the same command line, and the last job skips the first."""
+    wrapper = wrapped(tmp_path, "tiny_bridge.py")
+    wrapper.write_text(f"import os, sys\nsys.argv.append(os.environ['GIVEN'])\n{wrapper.read_text()}")
+
+    def training(name, steps, *faults):
+        given = options(faults=faults, train={"train_iters": steps}) | {"enable": False}
+        _, argument = program(wrapper, given, tmp_path / name)
+        return f"GIVEN={shlex.quote(argument)} {BridgePopen.python} {wrapper}"
+
+    done = tmp_path / "done"
+    first = training("first", 5, "hold:0:2")
+    script = f"if [ ! -e {done} ]; then {first}; touch {done}; exit 75; fi; {training('second', 7)}"
+
+    def run():
+        env = environment(gpus, temporary) | {"PERDURE_JOB": "stages"}
+        settings = dict.fromkeys(KNOBS) | {"run_dir": tmp_path / "run", "nproc": 1, "popen": BridgePopen}
+        return launch("", command=["sh", "-c", script], env=env, **settings)
+
+    job = run()
+    job.wait_for((tmp_path / "first/hold:0:2").exists, "the second step", DEADLINE_S)
+    job.signal_agent(signal.SIGUSR1)
+    job.wait_log("stop_step")
+    (tmp_path / "first/release:2").touch()
+    assert (job.wait_end(DEADLINE_S), done.exists()) == (75, False), job.output()[-6000:]
+    for code in (75, 0):
+        job = run()
+        assert job.wait_end(DEADLINE_S) == code, job.output()[-6000:]
+    assert [tracked_step(SimpleNamespace(home=tmp_path / name)) for name in ("first", "second")] == [5, 7]
+
+
 def test_nvrxs_own_client_ends_the_job_with_the_line_to_change(pretrain, tmp_path):
     script = tmp_path / "client.py"
     script.write_text(NVRX_CLIENT)

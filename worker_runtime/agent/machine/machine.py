@@ -202,12 +202,20 @@ class AgentMachine:
         if (local := self.table.find(slot, generation)) is not None:
             local.has_called_pretrain = True
 
-    def note_trainer_exit(self, slot: Slot, generation: int, now: float) -> None:
-        """Record that the interpreter below a wrapper has exited. Outside of a round, the wrapper may go on."""
+    def note_trainer_exit(self, slot: Slot, generation: int, now: float) -> list[Action]:
+        """Record that the interpreter below a wrapper has exited. Outside of a round, the wrapper may go on.
+
+        A stop ends a shell script that has not asked for Megatron's adapter, as it would end an unmodified one.
+        """
         local = self.table.find(slot, generation)
-        if local is not None and not local.is_in_round and not local.killing:
-            local.after_function = None
-            track_lingering(local, now)
+        if local is None or local.is_in_round or local.killing:
+            return []
+        is_stopped = local.after_function is not None and local.after_function.code == ExitCode.TERMINATED
+        local.after_function = None
+        if is_stopped and self.directive.is_attached_late:
+            return local.kill("the job has stopped", hangs=False, logs=False)
+        track_lingering(local, now)
+        return []
 
     def note_unwinding(self, slot: Slot, generation: int, fault: Fault | None) -> None:
         """Record the exception after which an unmodified script cleans up, unless the agent's signal has caused it."""

@@ -1,4 +1,4 @@
-"""Tells a load that refuses the job's options from one that has met a fault.
+"""Distinguishes a load that refuses the job's options from one that has met a fault.
 
 Neither a restart nor an older checkpoint helps against a refusal, so it ends the job at once. Megatron has no type for
 such errors, and their texts change with each version. An error counts as a refusal if all of this holds:
