@@ -59,9 +59,16 @@ def check() -> None:
     print(f"\n{json.dumps(list(dict.fromkeys(problems)))}")
 
 
+def _is_installed(framework: str) -> bool:
+    """The unified Megatron-LM has a `megatron.bridge` without training, which may hide that of an installed Bridge."""
+    source = source_of(framework)
+    package = source_of(".".join(framework.split(".")[:2]))
+    return source is not None and package is not None and source.is_relative_to(package.parent)
+
+
 def _megatron_declarations() -> list[Internals]:
     """Return the declarations in the loaded parts of the adapters, except those for a framework that is absent."""
-    absent = tuple(name for name in MEGATRON_ADAPTERS if source_of(name) is None)
+    absent = tuple(name for name in MEGATRON_ADAPTERS if not _is_installed(name))
     parts = [part for name, part in list(sys.modules.items()) if name.startswith("perdure.integrations.megatron.")]
     found = [each for part in parts for each in vars(part).values() if isinstance(each, Internals)]
     return [each for each in found if not any(module.startswith(absent) for module in each.names)]
@@ -69,7 +76,7 @@ def _megatron_declarations() -> list[Internals]:
 
 def _megatron_problems() -> Iterator[str]:
     for framework, adapter in MEGATRON_ADAPTERS.items():
-        if source_of(framework) is None:
+        if not _is_installed(framework):
             continue
         try:
             import_module(adapter)

@@ -14,9 +14,7 @@ from .protocols import CheckpointOptions
 
 LIVE_SETTINGS = ("save_interval", "non_persistent_save_interval", "most_recent_k")
 SAVE_NOW = "save_checkpoint_and_time"
-OWN_ROLLBACK = (
-    "stop the job, and give the script checkpoint.ckpt_step=STEP for Bridge, or --ckpt-step STEP for Megatron-LM"
-)
+OWN_ROLLBACK = "stop the job, and give a recipe checkpoint.ckpt_step=STEP, or a command-line script --ckpt-step STEP"
 
 
 def adopt_changes(before: object, now: object, checkpoint: CheckpointOptions) -> None:

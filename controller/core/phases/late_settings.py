@@ -47,7 +47,8 @@ def on_settings(job: JobState, event: ScriptConfigured) -> None:
 def _form_again(job: JobState) -> None:
     """Turn the round of an unmodified script that has called `pretrain()` into the preview of the next round."""
     round = job.round
-    job.log(ProgramEvent("the script has called Megatron's pretrain(), so perdure saves and resumes its training"))
+    text = "the script has called Megatron's pretrain(), so perdure saves and resumes its training"
+    job.log(ProgramEvent(f"{text}, and earlier warnings about an unmodified script no longer apply"))
     round.times.quiesced = job.now
     for record in round.assignments.values():
         record.rank = None

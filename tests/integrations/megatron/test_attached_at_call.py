@@ -95,12 +95,15 @@ def test_a_stop_ends_a_shell_script_and_its_next_training_gets_its_own_options(l
 
     done = tmp_path / "done"
     first = training("first", 5, "hold:0:2")
-    script = f"if [ ! -e {done} ]; then {first}; touch {done}; exit 75; fi; {training('second', 7)}"
+    script = tmp_path / "job.sh"
+    script.write_text(
+        f"if [ ! -e {done} ]; then {first}; touch {done}; sleep {DEADLINE_S}; fi; {training('second', 7)}"
+    )
 
     def run():
         env = environment(gpus, temporary) | {"PERDURE_JOB": "stages"}
-        settings = dict.fromkeys(KNOBS) | {"run_dir": tmp_path / "run", "nproc": 1, "popen": BridgePopen}
-        return launch("", command=["sh", "-c", script], env=env, **settings)
+        settings = dict.fromkeys(KNOBS) | {"run_dir": tmp_path / "run", "nproc": 1, "preempt_time": 15}
+        return launch("", command=["sh", str(script)], env=env, popen=BridgePopen, **settings)
 
     job = run()
     job.wait_for((tmp_path / "first/hold:0:2").exists, "the second step", DEADLINE_S)
@@ -108,9 +111,12 @@ def test_a_stop_ends_a_shell_script_and_its_next_training_gets_its_own_options(l
     job.wait_log("stop_step")
     (tmp_path / "first/release:2").touch()
     assert (job.wait_end(DEADLINE_S), done.exists()) == (75, False), job.output()[-6000:]
-    for code in (75, 0):
-        job = run()
-        assert job.wait_end(DEADLINE_S) == code, job.output()[-6000:]
+    job = run()
+    job.wait_for(done.exists, "the end of the first training", DEADLINE_S)
+    job.signal_agent(signal.SIGUSR1)
+    assert job.wait_end(DEADLINE_S) == 75, job.output()[-6000:]
+    job = run()
+    assert job.wait_end(DEADLINE_S) == 0, job.output()[-6000:]
     assert [tracked_step(SimpleNamespace(home=tmp_path / name)) for name in ("first", "second")] == [5, 7]
 
 

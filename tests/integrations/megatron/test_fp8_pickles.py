@@ -75,7 +75,8 @@ def test_a_first_load_accepts_the_scales_only_from_save(accepts, tmp_path, sourc
     if has_saved:
         (save / TRACKER).write_text("4")
     framework = MagicMock()
-    framework.config.checkpoint = SimpleNamespace(save=save, load=tmp_path / source, pretrained_checkpoint=pretrained)
+    paths = {"save": save, "load": tmp_path / source, "pretrained_checkpoint": pretrained}
+    framework.config.checkpoint = SimpleNamespace(**paths, load_optim=True, finetune=False)
     load = CheckpointLoad(MagicMock(), framework, Origin(), is_restart=False)
     assert load.run_unsteered(lambda: accepts(SCALES)) == is_accepted
 

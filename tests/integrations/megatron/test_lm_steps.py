@@ -55,7 +55,8 @@ def test_the_step_is_right_whichever_counter_a_version_advances(install, counter
 )
 def test_the_last_step_follows_from_the_samples_unless_the_batch_grows(install, arguments, step):
     install(**arguments)
-    assert last_step(SimpleNamespace(train_iters=None, train_samples=38, global_batch_size=4)) == step
+    train = SimpleNamespace(**arguments | {"train_iters": None}, train_samples=38, global_batch_size=4)
+    assert last_step(train) == step
 
 
 def save(root, step, *, counted):

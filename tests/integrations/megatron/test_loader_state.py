@@ -9,7 +9,8 @@ from unittest.mock import MagicMock
 import pytest
 
 from perdure.checkpoint_io.restore.locate import RestoreError
-from perdure.integrations.megatron.bridge import checkpointing, energon
+from perdure.integrations.megatron import energon
+from perdure.integrations.megatron.bridge import checkpointing
 from perdure.integrations.megatron.checkpoints.origin import Origin, ResumeCandidate
 from perdure.integrations.megatron.checkpoints.resume import loading
 from perdure.integrations.megatron.checkpoints.standbys import eligibility, saving
@@ -84,7 +85,7 @@ def test_only_a_state_with_a_loader_has_the_second_format(monkeypatch):
 def test_the_loader_itself_decides(restores, iterator, why):
     chunk = MagicMock(ddp_config=SimpleNamespace(overlap_param_gather=False))
     loop = {"train_data_iterator": iterator, "optimizer": object(), "model": [chunk]}
-    assert find_unsaved(MagicMock(restores_loader=restores), loop) == why
+    assert find_unsaved(MagicMock(restores_loader=restores, unsaved_state=None), loop) == why
 
 
 def test_the_wait_for_the_workers_counts_in_the_cost_of_a_local_checkpoint(monkeypatch):
@@ -201,7 +202,7 @@ def test_iter_keeps_energons_state_unless_the_provider_has_read_from_it(monkeypa
     monkeypatch.setitem(sys.modules, energon.BUILDER_MODULE, builder)
     monkeypatch.setitem(sys.modules, energon.WRAPPER_MODULE, SimpleNamespace(EnergonDataloader=EnergonDataloader))
     with Patches() as patches:
-        energon.keep_loader_states(patches, SimpleNamespace(maybe_load_dataloader_state=lambda: None))
+        energon.repair_bridges_loaders(patches, SimpleNamespace(maybe_load_dataloader_state=lambda: None))
         loader = builder.build_train_valid_test_data_iterators()[0].iterable
     assert hasattr(loader, "restore_state") == (skipped == 0)
     assert next(loader) == skipped

@@ -7,7 +7,7 @@ import signal
 import pytest
 
 from ...faults.harness import PERDURE
-from ...faults.operator_commands import steps_in
+from ...faults.operator_commands import begin, outcome, steps_in
 from ...mentions import Mentions
 from ...tree import ROOT
 from ...warm import run_warm
@@ -169,6 +169,23 @@ def test_a_restart_keeps_the_options_of_an_edited_file(pretrain, plain, tmp_path
     release(job, 6)
     assert job.wait_end(DEADLINE_S) == 0, job.output()[-6000:]
     assert lines(job, "keeps the options") == [Mentions("optimizer.lr = 0.5", "data.dataset.random_seed")]
+    assert_same_training(job, alone(plain, given))
+
+
+def test_a_job_returns_from_a_reload_with_a_refused_pipeline_and_can_still_roll_back(pretrain, plain):
+    given = recipe("dp", holds(5, 7), model={"num_layers": 2}, steps=10, checkpoint={"save_interval": 2})
+    job = pretrain(given, **RECIPE)
+    wait_before(job, 5)
+    (job.home / "edits.json").write_text(json.dumps({"model": LAYOUTS["pp"]}))
+    reload = begin(job, "reload")
+    job.wait_log("stop_step", deadline_s=DEADLINE_S)
+    release(job, 5)
+    outcome(reload)
+    wait_before(job, 7)
+    assert lines(job, "the reload has failed")
+    save(job, 7, 2, action="rollback")
+    assert job.wait_end(DEADLINE_S) == 0, job.output()[-6000:]
+    assert resumed_from(job) == [0, 5, 2]
     assert_same_training(job, alone(plain, given))
 
 

@@ -29,10 +29,11 @@ def _rehearsing():
     ],
 )
 def test_only_initial_weights_come_from_a_real_directory(load, finetune, loaded):
-    checkpoint = SimpleNamespace(save="/real/out", load=load, finetune=finetune, dataloader_save="/real/data")
+    checkpoint = SimpleNamespace(save="/real/out", load=load, finetune=finetune)
+    loader = SimpleNamespace(dataloader_save="/real/data", dataloader_load="/real/data")
     checkpoint.non_persistent_ckpt_type = None
     checkpoint.non_persistent_local_ckpt_dir = None
     blocks = {"checkpoint": checkpoint, "train": SimpleNamespace(), "rerun_state_machine": SimpleNamespace()}
-    adopt_job_settings(blocks, MagicMock(settings=Settings(save=SAVE)))
+    adopt_job_settings(blocks | {"dataset": loader}, MagicMock(settings=Settings(save=SAVE)))
     assert (checkpoint.save, checkpoint.load) == (SAVE, loaded)
-    assert checkpoint.dataloader_save == "/scratch/real/data"
+    assert loader.dataloader_save == loader.dataloader_load == "/scratch/real/data"

@@ -20,6 +20,7 @@ NOT_OF_FRAMEWORKS = {
     # perdure's own, where another file defines them or none does.
     *("_leave_page", "_perdure_assignment", "_PERDURE_REHEARSAL", "_PERDURE_SELFTEST", "_wait_until_served"),
     *("_PERDURE_ARRAY_THROTTLE", "_PERDURE_SLURM_SOURCES", "_perdure_startup", "_worker_copy"),
+    *("_PERDURE_FRAMEWORK_DETECTED", "_PERDURE_MAY_ATTACH"),
 }
 SUFFIX_METHODS = ("endswith", "removesuffix")
 

@@ -30,7 +30,7 @@ from .....worker_runtime.training.job_requests import ScriptRefused, report_chec
 from .....worker_runtime.training.runtime_notes import Experiment, is_device_failure, is_peer_error
 from ...settings import warn_once
 from ..collectives import CannotResume, first_of_any_rank, from_rank_zero, gathered, refuse_resume
-from ..directory import LOAD_FAILED, has_trackers, save_roots, tracked_step
+from ..directory import LOAD_FAILED, has_trackers, is_perdures, save_roots, tracked_step
 from ..fp8_pickles import accepting_delayed_scaling
 from ..framework import Framework
 from ..job_save import ConfigurationMismatch
@@ -93,6 +93,8 @@ class CheckpointLoad:
         self._local: _LocalCheckpoints | None = None
         self._has_twin_in_save = False
         """Only rank 0 knows that."""
+        self._unreported_step = -1
+        """On rank 0, `ResumeSearch.durable_step` until the controller has been sent it."""
 
     @property
     def origin(self) -> Origin:
@@ -179,8 +181,15 @@ class CheckpointLoad:
         if round.rank == 0:
             self._log_choice(self.chosen)
             self._has_twin_in_save = search.has_twin_in_save(self.chosen)
-            if search.durable_step >= 0:
-                report_checkpoint_in(save_roots(checkpoint), search.durable_step)
+            self._unreported_step = search.durable_step
+            # The controller knows perdure's own. If Megatron refuses that one, it must not count as Megatron's.
+            if not (self.chosen.root and is_perdures(self.chosen.path)):
+                self._report_durable_step()
+
+    def _report_durable_step(self) -> None:
+        if self._unreported_step >= 0:
+            report_checkpoint_in(save_roots(self._config.checkpoint), self._unreported_step)
+        self._unreported_step = -1
 
     def _prefers(self, shared: ResumeCandidate) -> bool:
         """On rank 0, whether the round resumes from the checkpoint of another call of `pretrain()`."""
@@ -442,6 +451,7 @@ class CheckpointLoad:
             )
         self.is_pending = False
         self.check_step()
+        self._report_durable_step()
         for name, value in self._users.items():
             setattr(self._config.checkpoint, name, value)
         self._origin.last_step = self._framework.last_step  # Megatron has derived it from epochs or samples
