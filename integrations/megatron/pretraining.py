@@ -76,7 +76,7 @@ class Pretraining(ABC):
     """The module that builds the data loaders."""
     config: Config
     options: BuiltOptions
-    _progress: LoopProgress | None = None
+    _is_stopped = False
 
     def run(self) -> None:
         self._first_size = first_world_size()
@@ -98,7 +98,7 @@ class Pretraining(ABC):
             finalize = [self._forget_round, RoundGraphs().release]
             in_rounds(pretrain, self.blocks, finalize, can_reuse=self._can_reuse_process())
         except SystemExit as error:
-            if not error.code and self._progress is not None and self._progress.stops and is_below_shell():
+            if not error.code and self._is_stopped and is_below_shell():
                 _exit_as_stopped(holds_shell=self._is_attached_late)
             raise
         else:
@@ -112,7 +112,6 @@ class Pretraining(ABC):
         self._begin_round(round)
         self._save.compare(round)
         progress = LoopProgress(round, self._finished_steps, uses_sections=is_enabled(self.blocks, "ft"))
-        self._progress = progress
         self._is_attached_late = unmodified_rounds() > 0
         with progress, Patches() as patches:
             progress.relax_setup(self.config.dist)
@@ -123,7 +122,10 @@ class Pretraining(ABC):
                 self._connect(progress, patches)
             except UnsupportedVersion as error:
                 refuse_pretrain(unconnected(f"lacks a hook for this job ({error})", is_bridge=self.is_bridge))
-            self._train(round, patches)
+            try:
+                self._train(round, patches)
+            finally:
+                self._is_stopped = progress.stops
 
     def _connect(self, progress: LoopProgress, patches: Patches) -> None:
         """Add all features to the round. Raises UnsupportedVersion."""
@@ -203,7 +205,7 @@ class Pretraining(ABC):
 
     @abstractmethod
     def _forget_round(self) -> None:
-        """Drop the last round's model and workers, before the process runs another."""
+        """End the last round's workers, and drop all its objects, which keep its model in the GPU's memory."""
 
     @abstractmethod
     def _end_call(self) -> None:

@@ -142,6 +142,8 @@ class _BridgePretraining(Pretraining):
         self._scripts_state = call.arguments["state"]
         self._scripts_callbacks = call.arguments.get("callback_manager")
         self._state = self._scripts_state
+        self._callbacks: Any = None
+        self._bridge: Bridge | None = None
         self.config = self._state.cfg
         self.options = BuiltOptions({"": self.config}, self.config.checkpoint, first_world_size())
 
@@ -185,6 +187,7 @@ class _BridgePretraining(Pretraining):
         self, progress: LoopProgress, patches: Patches, checkpoints: RoundCheckpoints | None
     ) -> Callable[[], Loaded]:
         bridge = self._bridge
+        assert bridge is not None
         config = self.config
 
         def skip(context: object) -> None:
@@ -214,6 +217,8 @@ class _BridgePretraining(Pretraining):
         if (writer := getattr(self._state, "_tensorboard_logger", None)) is not None:
             writer.close()
         self._state = self._scripts_state
+        self._callbacks = None
+        self._bridge = None
         self._baseline.restore()
 
     def _end_call(self) -> None:

@@ -144,6 +144,8 @@ class _MegatronLMPretraining(Pretraining):
         """The script has created the timers, the tokenizer and the calculator of microbatches."""
         self._scripts_callbacks: Any = None
         """None in a version without callbacks."""
+        self._callbacks: Any = None
+        self._megatron: MegatronLM | None = None
         self._context_fields: dict[str, Any] = {}
         if "callbacks" in call.signature.parameters:
             self._scripts_callbacks = _module("callbacks").normalize_callbacks(given.get("callbacks"))
@@ -192,7 +194,6 @@ class _MegatronLMPretraining(Pretraining):
             decline_warm_up(round.rank, "it needs Megatron Bridge, and the script uses Megatron-LM")
         self._restore()  # `resets.py` has cleared the arguments and the configuration
         self._adopt_rank(round)
-        self._callbacks = None
         if self._scripts_callbacks is not None:
             self._callbacks = callbacks_before(_module("callbacks").CallbackManager, self._scripts_callbacks)
 
@@ -252,6 +253,7 @@ class _MegatronLMPretraining(Pretraining):
     def _connect_checkpoints(
         self, progress: LoopProgress, patches: Patches, checkpoints: RoundCheckpoints | None
     ) -> Callable[[], Loaded]:
+        assert self._megatron is not None
         skip = functools.partial(skip_steps, progress, patches, self._megatron, checkpoints, is_bridge=False)
         patches.before(_module("training"), "train", skip)
         if checkpoints is not None:
@@ -269,6 +271,8 @@ class _MegatronLMPretraining(Pretraining):
     def _forget_round(self) -> None:
         _forget_saves()
         self._restore()
+        self._callbacks = None
+        self._megatron = None
 
     def _restore(self) -> None:
         """Drop the last round's model, to which the configuration and the callbacks' context refer."""

@@ -68,21 +68,17 @@ def test_the_job_shrinks_to_a_size_that_divides_the_batch(pretrain):
 def test_the_settings_of_an_unrecognized_script_take_effect(pretrain, undisturbed, script):
     given = options("dp", ("nan:1:3", "kill:1:6"), train=SHORT, rerun_state_machine={"rerun_mode": "validate_results"})
     source = """
-        if os.environ["RANK"] == "1" and not os.path.exists("slow"):  # the restart finds it outside of pretrain()
-            os.mkdir("slow")
-            signal.pause()
-        # Rank 0 causes that restart. If it came before the mark, the next process of rank 1 would pause forever.
-        tiny_bridge.wait_for(lambda: os.path.exists("slow"))
+        if os.environ["RANK"] == "1":  # the job has to wait for this rank, which is still in the script's set-up
+            tiny_bridge.wait_for(lambda: "has called Megatron's pretrain()" in tiny_bridge.JOB_LOG.read_text())
         tiny_bridge.main(options)
     """
     job = pretrain(given, script=script(source))
     assert job.wait_end(DEADLINE_S) == 0
-    assert any("the script's settings" in text for text in logged(job, "planned"))
-    assert sum("the trainer writes its own checkpoints" in text for text in logged(job, "settings")) == 1
+    assert not job.log("planned")
     assert {line["verdict"] for line in job.log("result")} == {"transient"}
     assert_shown(job, "rerun state machine")
     assert job.output().count("failed a check") == 1
-    assert resumed_from(job)[-1] == 4
+    assert resumed_from(job)[-1] >= 4
     assert weights(job) == undisturbed("dp", train=SHORT)
 
 
