@@ -70,7 +70,7 @@ def last_layer(context):
     return next(each for name, each in context.model[0].named_modules() if name.endswith("final_layernorm"))
 
 
-class StepFaults:
+class Faults:
     """The callbacks that cause the faults. A context has the fields of Bridge's."""
 
     def __init__(self, faults=(), step_s=0.0, slow_rank=None, scale=1):

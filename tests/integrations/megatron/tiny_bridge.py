@@ -29,9 +29,9 @@ from megatron.bridge.training.gpt_step import forward_step
 from megatron.bridge.training.pretrain import pretrain
 
 from perdure.examples.megatron_bridge import tiny_gpt
+from perdure.tests.integrations.megatron import step_faults
 from perdure.tests.integrations.megatron.step_faults import (  # noqa: F401  (the other jobs use these names)
     JOB_LOG,
-    StepFaults,
     corpus,
     last_layer,
     report_batch,
@@ -107,7 +107,7 @@ def reporting_step(state, data_iterator, model):
     return forward_step(state, iter([batch]), model)
 
 
-class Faults(StepFaults, Callback): ...
+class Faults(step_faults.Faults, Callback): ...
 
 
 def main(options, callbacks=()):

@@ -25,7 +25,12 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import perdure.megatron
-from perdure.tests.integrations.megatron import bridge_imports, step_faults  # noqa: F401
+from perdure.tests.integrations.megatron import bridge_imports
+
+if bridge_imports.IS_UNIFIED:
+    from perdure.tests.integrations.megatron import step_faults as kit
+else:  # other jobs replace its names, and then run this script
+    from perdure.tests.integrations.megatron import tiny_bridge as kit
 
 # isort: split
 import torch
@@ -67,7 +72,7 @@ def datasets(sizes, vp_stage=None):
 def forward_step(batches, model):
     batch = {name: each.cuda() for name, each in next(batches).items()}
     if options.get("reports_batches"):
-        step_faults.report_batch(global_vars.get_train_state().iteration + 1, batch)
+        kit.report_batch(global_vars.get_train_state().iteration + 1, batch)
     losses = model(batch["tokens"], batch["position_ids"], batch.get("attention_mask"), labels=batch["labels"])
     return losses, partial(build_loss_func(global_vars.get_run_config()), batch["loss_mask"])
 
@@ -127,7 +132,7 @@ def rename_hook(name):
 
 def die_once(context):
     if not os.path.exists("died"):
-        step_faults.wait_for_local_save(context.train_state.iteration)
+        kit.wait_for_local_save(context.train_state.iteration)
         Path("died").touch()
         os.kill(os.getpid(), signal.SIGKILL)
 
@@ -139,10 +144,10 @@ if __name__ == "__main__":
     os.environ.setdefault("CUDA_DEVICE_MAX_CONNECTIONS", "1")  # tensor parallelism requires it
     os.chdir(options["home"])
     training.set_startup_timestamps(program_start=time.time())
-    sys.argv[1:] = [*ARGUMENTS.split(), "--data-path", step_faults.corpus(), *shlex.split(options["arguments"])]
+    sys.argv[1:] = [*ARGUMENTS.split(), "--data-path", kit.corpus(), *shlex.split(options["arguments"])]
     if "--step-batch-size-schedule" not in sys.argv:
         sys.argv[1:1] = ["--global-batch-size", "4"]
-    faults, callbacks = step_faults.StepFaults(options.get("faults", ())), CallbackManager()
+    faults, callbacks = kit.Faults(options.get("faults", ())), CallbackManager()
     callbacks.register("on_train_start", partial(as_in_bridge, partial(faults.report, "begin")))
     for event in ("on_train_step_start", "on_train_end"):
         callbacks.register(event, partial(as_in_bridge, getattr(faults, event)))

@@ -41,7 +41,7 @@ from megatron.training.forward_steps.llm_step import forward_step
 from megatron.training.models.gpt import GPTModelConfig
 from megatron.training.peft import LoRAConfig
 
-from perdure.tests.integrations.megatron.step_faults import StepFaults, corpus, report_batch
+from perdure.tests.integrations.megatron.step_faults import Faults, corpus, report_batch
 
 PRECISIONS = {
     "bf16": "bf16_mixed",
@@ -194,7 +194,7 @@ def install_manager(context):
 def main(given):
     os.chdir(given["home"])
     os.environ.setdefault("CUDA_DEVICE_MAX_CONNECTIONS", "1")  # tensor parallelism requires it
-    faults = StepFaults(given.get("faults", ()), given.get("step_s", 0))
+    faults = Faults(given.get("faults", ()), given.get("step_s", 0))
     callbacks = CallbackManager()
     callbacks.register("on_train_start", partial(as_in_bridge, partial(faults.report, "begin")))
     callbacks.register("on_train_step_start", partial(as_in_bridge, faults.on_train_step_start))
