@@ -12,15 +12,16 @@ processes get the adapter from their first line on.
 import os
 import sys
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from importlib import import_module
 from types import ModuleType
 from typing import Any, ClassVar
 
-from ...protocol.frameworks import MEGATRON
+from ...protocol.frameworks import MAY_ATTACH, MEGATRON
 from ...protocol.patching.patches import PERMANENT, Patches
-from .execs import is_in_round, is_rank
+from ...protocol.patching.startup import WRAPPED_STARTUP, needs_unset_pythonpath, with_sitecustomize
+from .execs import decoded, is_in_round, is_rank, process_variables
 
 
 @dataclass
@@ -56,6 +57,25 @@ def attach_at_call(module: ModuleType, name: str, pid: int, arguments: list[str]
         return entry.target(*args, **kwargs)
 
     PERMANENT.wrap(module, name, pass_through, also_in=(MEGATRON,))
+
+
+def with_watch(argv: Sequence[Any], env: Mapping[Any, Any] | None) -> Mapping[Any, Any] | None:
+    """Return the environment for a call of `os.exec*`, with which the next program gets the adapter as this one would.
+
+    env: None for `os.execv`. It is returned unchanged if the next program cannot be the rank.
+    """
+    environ = process_variables() if env is None else decoded(env)
+    if not _keeps_socket(environ) or needs_unset_pythonpath(list(map(os.fsdecode, argv)), environ):
+        return env
+    return with_sitecustomize({**environ, MAY_ATTACH: "1"}, WRAPPED_STARTUP)
+
+
+def _keeps_socket(environ: Mapping[str, str]) -> bool:
+    """Whether a program with these variables reaches the agent. A resilient function closes the socket on exec."""
+    try:
+        return os.get_inheritable(int(environ["PERDURE_RANK_FD"]))
+    except (KeyError, OSError):
+        return False
 
 
 def _may_begin_rounds() -> bool:

@@ -115,7 +115,7 @@ class ExecCarrier:
             return
         environ = call.get(2, "env")
         if environ is not None:
-            environ = {os.fsdecode(name): os.fsdecode(value) for name, value in environ.items()}
+            environ = decoded(environ)
         self.replace_process(Exec(call.get(0, "path"), list(map(os.fsdecode, call.get(1, "argv"))), environ))
 
     def replace_process(self, call: Exec) -> NoReturn:
@@ -134,10 +134,14 @@ class ExecCarrier:
                 descriptor = int(os.environ[name])
                 undo.callback(os.set_inheritable, descriptor, os.get_inheritable(descriptor))
                 os.set_inheritable(descriptor, True)
-            _execute(carried(call, self.handover, _process_variables()))
+            _execute(carried(call, self.handover, process_variables()))
 
 
-def _process_variables() -> dict[str, str]:
+def decoded(environ: Mapping[Any, Any]) -> dict[str, str]:
+    return {os.fsdecode(name): os.fsdecode(value) for name, value in environ.items()}
+
+
+def process_variables() -> dict[str, str]:
     """Return the variables that `os.execv` passes on. `os.environ` lacks those of `os.putenv` and of native code."""
     table = ctypes.POINTER(ctypes.c_char_p).in_dll(ctypes.CDLL(None), "environ")
     variables: dict[str, str] = {}

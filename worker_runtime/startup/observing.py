@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Sequence
     from importlib.machinery import ModuleSpec
     from types import ModuleType
-    from typing import NoReturn
+    from typing import Any, NoReturn
 
 OBSERVER = "perdure.worker_runtime.rank.observer.process"
 CALLS = "perdure.integrations.attach.calls"
@@ -83,15 +83,32 @@ class AfterImport:
         return spec
 
 
+def _follow_exec(pid: int) -> None:
+    """Pass the watch on to a program that replaces the process `pid`, as launchers do to apply variables."""
+    execv = os.execv
+    execve = os.execve
+
+    def replace_process(path: "Any", argv: "Any", env: "Any" = None) -> "NoReturn":
+        if os.getpid() == pid and (calls := _load(CALLS)):
+            env = calls.with_watch(argv, env)
+        if env is None:
+            execv(path, argv)
+        execve(path, argv, env)
+
+    os.execv = replace_process
+    os.execve = replace_process
+
+
 def watch_pretrain() -> None:
     """Let this process get Megatron's adapter, if the job allows that. Its children do not inherit the permission."""
     if not os.environ.pop("_PERDURE_MAY_ATTACH", ""):
         return
+    pid = os.getpid()
+    _follow_exec(pid)
     if "_PERDURE_FRAMEWORK_DETECTED" in os.environ:
         if calls := _load(CALLS):
             calls.attach_now()
         return
-    pid = os.getpid()
     arguments = list(sys.argv)
 
     def watch(module: "ModuleType") -> None:

@@ -23,6 +23,15 @@ MEGATRON = {
 LIBRARY = "from megatron.training import pretrain as fit"
 FIT = "import importlib\nfit = importlib.import_module('library').fit\n"
 RECIPE = "import importlib\nimportlib.import_module('megatron.training' + '.api').pretrain()"
+EXEC = """
+import sys
+if "APPLIED" not in os.environ:
+    os.environ.update(APPLIED="1", PATH_BEFORE=os.environ.get("PYTHONPATH", "unset"))
+    {}
+assert os.environ.get("PYTHONPATH", "unset") == os.environ["PATH_BEFORE"]
+"""
+EXECV = EXEC.format("os.execv(sys.executable, [sys.executable, __file__])")
+EXEC_SHELL = EXEC.format("os.execvpe('sh', ['sh', '-c', f'{sys.executable} {__file__}; exit $?'], os.environ)")
 
 
 def start(launch, folder, source, *, through_shell=False, **settings):
@@ -45,8 +54,10 @@ def start(launch, folder, source, *, through_shell=False, **settings):
         (f"{FIT}fit()", {"observe_script": False}),
         (RECIPE, {"through_shell": True, "observe_script": False, "keep_code": False}),
         (f"{FIT}assert os.environ['PERDURE_ROUND'] == '1'\nfit()", {}),
+        (f"{EXECV}{FIT}fit()", {}),
+        (f"import torch\n{EXEC_SHELL}{RECIPE}", {}),
     ],
-    ids=["library", "shell", "after_a_restart"],
+    ids=["library", "shell", "after_a_restart", "exec", "exec_of_a_shell"],
 )
 def test_a_call_attaches_the_adapter(launch, tmp_path, source, options):
     job = start(launch, tmp_path, source, **options)
@@ -69,7 +80,7 @@ RESILIENT = "import perdure\nperdure.resilient(lambda round: fit())()"
 
 @pytest.mark.parametrize(
     ("source", "options"),
-    [(CHILDREN, {}), (RESILIENT, {}), ("fit()", {"plain": True})],
+    [(CHILDREN, {}), (RESILIENT, {}), (f"{EXECV}fit()", {"plain": True})],
     ids=["import_and_children", "resilient_function", "plain"],
 )
 def test_anything_else_leaves_megatron_alone(launch, tmp_path, source, options):

@@ -20,6 +20,10 @@ with open({starts!r}, "a") as file:
 sys.path.insert(0, os.path.dirname({script!r}))
 runpy.run_path({script!r}, run_name="__main__")
 """
+EXEC = """
+import os, sys
+os.execv(sys.executable, [sys.executable, {script!r}, *sys.argv[1:]])
+"""
 NVRX_CLIENT = """
 import sys, unittest.mock
 sys.modules["httpx"] = unittest.mock.MagicMock()  # only NVRx's server needs it
@@ -65,6 +69,18 @@ def test_megatron_lm_restarts_in_process(pretrain, tmp_path):
     assert job.wait_end(DEADLINE_S) == 0, job.output()[-6000:]
     assert "has called Megatron's pretrain()" in logged(job, "program")[0]
     assert (len(resumed_from(job)), processes(job)) == (2, 2)
+
+
+def test_the_adapter_follows_exec_in_the_first_processes_and_in_later_ones(pretrain, tmp_path):
+    script = tmp_path / "launcher.py"
+    script.write_text(EXEC.format(script=str(wrapped(tmp_path, "tiny_megatron_lm.py"))))
+    arguments = "--train-iters 6 --save checkpoints --save-interval 4"
+    given = {"arguments": arguments, "enable": False, "faults": ["kill:1:5"]}
+    job = pretrain(given, script=script, standby_interval="off")
+    assert job.wait_end(DEADLINE_S) == 0, job.output()[-6000:]
+    assert "has called Megatron's pretrain()" in logged(job, "program")[0]
+    assert resumed_from(job) == [0, 4]
+    assert job.log("restored"), "the new processes load through perdure"
 
 
 @pytest.mark.release
