@@ -36,7 +36,7 @@ ORDERED_SAMPLERS = ("MegatronPretrainingSampler", "MegatronPretrainingBatchSampl
 CYCLIC_SAMPLER = "MegatronPretrainingRandomSampler"
 RESHUFFLED = (
     "the consumed samples are no longer the first ones, "
-    "as after an edit of the files, or if another train_iters or global_batch_size has shuffled them anew"
+    "as after an edit of the files, or if another train_iters or global_batch_size has reshuffled them"
 )
 
 

@@ -1,6 +1,6 @@
 """Digests of the order in which Megatron's `GPTDataset`, or a blend of them, yields its samples.
 
-The options do not show that order. Megatron shuffles a dataset anew whenever the training needs another number of its
+The options do not show that order. Megatron reshuffles a dataset whenever the training needs another number of its
 epochs, and a dataset that has moved keeps its order. So the digests come from the built indices and from the tokens.
 
 A round cannot know how many samples its checkpoints will have consumed. It therefore keeps a digest for each of a
