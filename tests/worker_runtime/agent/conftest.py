@@ -97,6 +97,8 @@ def run() -> Iterator[Callable[..., Any]]:
                     result = await function()
                     await _until(lambda: children() == [])  # The reaper is about to reap the last orphans.
                     nursery.cancel_scope.cancel()
+            # trio closes its wakeup socket before it does this, and a late SIGCHLD would be written there.
+            signal.set_wakeup_fd(-1)
             return result
 
         before = open_files()
