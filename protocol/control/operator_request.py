@@ -37,10 +37,11 @@ class OperatorRequest(msgspec.Struct, frozen=True, tag="operator", omit_defaults
     waits: The requester waits for the outcome of the planned restart or the stop.
     forces: For STOP, end the job even if its checkpoint fails.
     keeps: For CHECKPOINT, exempt the checkpoint from retention.
-    values: For SET, the parsed settings. `rank_section_timeouts` has only the sections that change.
+    values: For SET and RELOAD, the parsed settings. `rank_section_timeouts` has only the sections that change.
     step: For ROLLBACK, the checkpoint's step.
     all_threads: For STACKS, whether to include the threads other than the main one.
     skip_ranges: For ROLLBACK, the steps to leave out.
+    arguments: For RELOAD, what to append to the script's arguments.
     """
 
     name: str
@@ -55,3 +56,4 @@ class OperatorRequest(msgspec.Struct, frozen=True, tag="operator", omit_defaults
     all_threads: bool = False
     forces: bool = False
     skip_ranges: tuple[SkipRange, ...] = ()
+    arguments: tuple[str, ...] = ()
