@@ -18,10 +18,11 @@ from typing import Any
 
 import trio
 
+from ...protocol.config.monitoring import CALLS_END_S
 from ...protocol.control.chaos import ChaosPlan
 from ...protocol.control.operator_request import Action, OperatorRequest
 from ...protocol.exit_codes import ExitCode
-from ...protocol.host.process_id import this_process
+from ...protocol.host.process_id import is_alive, this_process
 from ...protocol.host.text import printable
 from ...protocol.messages.codec import OtherVersion, decode_from_controller, encode_body, pack, unpack
 from ...protocol.messages.controller_agent import Done, FromController, InProgress, Refused
@@ -44,10 +45,17 @@ RESEND_S, ATTEMPTS = 1.0, 3
 """Seconds before an unanswered request is resent, and the number of attempts per controller."""
 POLL_S = 0.2
 """Seconds between polls for a controller. Shared file systems do not notify other nodes of changes."""
+EXIT_S = CALLS_END_S + 60.0
+"""Seconds to wait for the exit of a controller that has stopped its job. It sends the last notifications first."""
+ENDED = "the job has ended"
 
 
 class NotAccepted(CommandError):
     """A request to a running job's controller was rejected or could not be delivered. The message gives the reason."""
+
+
+class HasEnded(NotAccepted):
+    """The run directory has the job's exit status."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -79,7 +87,7 @@ def add_restart_arguments(parser: argparse.ArgumentParser) -> None:
         "--no-wait",
         dest="waits",
         action="store_false",
-        help="Return once the request is accepted, without waiting to see whether it is called off.",
+        help="Return once the request is accepted, without waiting for its outcome.",
     )
 
 
@@ -140,6 +148,7 @@ async def ask(where: Path | RemoteJob, message: ChaosPlan | OperatorRequest) -> 
     """
     announced = False
     accepted_at = inf
+    attempt = 0
 
     def on_progress() -> None:
         nonlocal announced, accepted_at
@@ -152,12 +161,20 @@ async def ask(where: Path | RemoteJob, message: ChaosPlan | OperatorRequest) -> 
 
     with trio.move_on_after(REACH_S) as reach:
         while True:
+            is_stopping = accepted_at < inf and _awaits_end(message)  # the last reply may have been lost
             try:
                 found = _read_endpoint(where) if isinstance(where, Path) else _given_endpoint(where)
             except NotAccepted as error:
+                if is_stopping and isinstance(error, HasEnded):
+                    return ENDED
                 raise NotAccepted(f"{error}{UNKNOWN_OUTCOME if accepted_at < inf else ''}") from None
-            if found is not None and (outcome := await _offer(*found, message, on_progress)) is not None:
-                return outcome
+            if found is not None:
+                endpoint, keys = found
+                if is_stopping and endpoint.attempt != attempt:
+                    return ENDED
+                attempt = endpoint.attempt
+                if (outcome := await _offer(endpoint, keys, message, on_progress)) is not None:
+                    return outcome
             if not announced:
                 print(f"waiting for the controller of {where}, at most {REACH_S:g} s", file=sys.stderr)
                 announced = True
@@ -167,6 +184,10 @@ async def ask(where: Path | RemoteJob, message: ChaosPlan | OperatorRequest) -> 
     if isinstance(where, RemoteJob):
         fix = "check the address; after a failover to another node, use --run-dir instead"
     raise NotAccepted(f"no controller of {where} has answered for {REACH_S:g} s: {fix}{unknown}")
+
+
+def _awaits_end(message: ChaosPlan | OperatorRequest) -> bool:
+    return isinstance(message, OperatorRequest) and message.action is Action.STOP and message.waits
 
 
 def _given_endpoint(remote: RemoteJob) -> tuple[Endpoint, JobKeys]:
@@ -209,11 +230,11 @@ def _check_run_dir(run_dir: Path) -> None:
     if "verdict.json" in names:  # a later attempt would have moved it away
         end = JobEnd.read(run_dir / "verdict.json")
         if end is not None and end.code in (ExitCode.REQUEUE, ExitCode.TERMINATED):
-            raise NotAccepted(
+            raise HasEnded(
                 f"the job of {run_dir} has ended with code {end.code}, after which it may be requeued: "
                 "if squeue lists it, wait until it runs again, or end it with scancel"
             )
-        raise NotAccepted(f"the job of {run_dir} has ended: name a running one")
+        raise HasEnded(f"the job of {run_dir} has ended: name a running one")
     # A recently modified directory may belong to a job that is just starting.
     if "lock" not in names and time.time() - run_dir.stat().st_mtime > REACH_S:
         raise NotAccepted(
@@ -232,15 +253,30 @@ async def _offer(
     async with wire.running():
         await wire.connect(endpoint.address)
         unanswered = 0
-        while unanswered < ATTEMPTS:
+        outcome = None
+        while outcome is None and unanswered < ATTEMPTS:
             unanswered += 1
             wire.send(frame)
             with trio.move_on_after(RESEND_S):
                 while (outcome := await _next_outcome(wire, frame)) is None:
                     unanswered = 0
                     on_progress()
-                return outcome
-    return None
+        # The controller waits for its `notify_command`, which gets this variable and may be the caller.
+        if outcome is not None and _awaits_end(message) and "NOTIFY_TEXT" not in os.environ:
+            await _await_exit(wire, endpoint, outcome)
+    return outcome
+
+
+async def _await_exit(wire: AgentSocket, endpoint: Endpoint, outcome: str) -> None:
+    """Wait until the controller has given up its port and the run directory. Raises NotAccepted."""
+    with trio.move_on_after(EXIT_S, shield=True):
+        while wire.is_connected:
+            await wire.events()
+        knows_process = endpoint.process != this_process()  # see `_given_endpoint`
+        while knows_process and is_alive(endpoint.process):  # noqa: ASYNC110 (it is no child of this process)
+            await trio.sleep(POLL_S / 10)
+        return
+    raise NotAccepted(f"{outcome}; but its controller at {endpoint.address} has not exited within {EXIT_S:g} s")
 
 
 async def _next_outcome(wire: AgentSocket, frame: bytes) -> str | None:

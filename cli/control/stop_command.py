@@ -1,4 +1,7 @@
-"""`perdure stop`: makes all ranks save a checkpoint of the same step, then ends the job."""
+"""`perdure stop`: makes all ranks save a checkpoint of the same step, then ends the job.
+
+The command returns once the job has given up `save` and its run directory.
+"""
 
 import argparse
 import os

@@ -61,6 +61,11 @@ class AgentSocket(MonitoredSocket[AgentEvent]):
             encrypt_client(raw, keys)
         self._start_monitor(_EVENTS)
 
+    @property
+    def is_connected(self) -> bool:
+        """Whether the connection is open, as of the latest `events`."""
+        return self._connected
+
     async def connect(self, address: str) -> None:
         """Start connecting to `tcp://host:port`, after disconnecting from any previous address.
 

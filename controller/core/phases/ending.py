@@ -21,7 +21,7 @@ from ..state.commands import Finished
 from ..state.job_state import JobState
 from ..state.phase import JobPhase, Timer
 from ..state.roster import has_process
-from . import last_work
+from . import last_work, operator_stop
 
 
 def lift_quarantines(job: JobState) -> bool:
@@ -41,15 +41,11 @@ def finish_when_stopped(job: JobState) -> bool:
         return not job.saves.carried
     if job.copy.is_active:
         return False
-    if orders.is_committing(job) or job.roster.has_any(has_process):
-        if not job.is_due(Timer.STOP):
-            return False
-        busy = [agent.name for agent in job.roster.agents.values() if agent.busy]
-        late = "commit all checkpoints in time"
-        if busy:
-            late = f"stop their ranks in time: {wording.listing(busy)}"
-        job.log(StopLateEvent(f"agents did not {late}", level="error"))
+    if not job.stop.awaits_agents and _awaits_ranks_or_commits(job):
+        return False
     if job.stop.awaits_cause and job.is_pending(Timer.STOP):
+        return False
+    if operator_stop.awaits_agents(job):
         return False
     stop_cause.stop_waiting(job)
     # The last commit may have failed since the exit code was chosen.
@@ -64,6 +60,19 @@ def finish_when_stopped(job: JobState) -> bool:
     job.move(JobPhase.ENDED)
     finish(job)
     return True
+
+
+def _awaits_ranks_or_commits(job: JobState) -> bool:
+    if not (orders.is_committing(job) or job.roster.has_any(has_process)):
+        return False
+    if not job.is_due(Timer.STOP):
+        return True
+    busy = [agent.name for agent in job.roster.agents.values() if agent.busy]
+    late = "commit all checkpoints in time"
+    if busy:
+        late = f"stop their ranks in time: {wording.listing(busy)}"
+    job.log(StopLateEvent(f"agents did not {late}", level="error"))
+    return False
 
 
 def finish(job: JobState) -> None:
@@ -98,7 +107,8 @@ def finish(job: JobState) -> None:
         level = "warning"
     safe_step = safety.safe_step(job, safety.Loss.JOB)
     if job.stop.request is not None:
-        _log_resume_step(job, safe_step)
+        stored = _log_resume_step(job, safe_step)
+        operator_stop.answer(job, stored)
     learned_limits.store(job)
     completes = job.completes_training and job.code == ExitCode.COMPLETED
     job.commands.append(
@@ -119,10 +129,10 @@ def finish(job: JobState) -> None:
     )
 
 
-def _log_resume_step(job: JobState, safe_step: int) -> None:
-    """Log which checkpoint a later attempt will resume from."""
+def _log_resume_step(job: JobState, safe_step: int) -> str | None:
+    """Log which checkpoint a later attempt will resume from, and return that text."""
     if not job.keeps_saves and safe_step < 0:
-        return
+        return None
     step = job.stop.step
     if safe_step >= 0:
         text = f"step {safe_step} is committed: a later attempt resumes from it"
@@ -150,6 +160,7 @@ def _log_resume_step(job: JobState, safe_step: int) -> None:
     elif step <= 0 and job.budget.reached > kept:
         text = f"{text}; ranks had reached step {job.budget.reached}"
     job.log(StoppedEvent(text, level="info" if is_all_kept else "warning", step=safe_step))
+    return text
 
 
 def _have_returned_by_themselves(job: JobState) -> bool:

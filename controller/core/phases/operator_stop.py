@@ -7,6 +7,8 @@ Rules:
    if the trainer stops in its own way.
 3. Ranks that are slow to reach the stop step may hang, or wait for the command itself. Unless checkpoints are failing,
    they get only a part of `preempt_time`, after which the ordinary stop interrupts them.
+4. The command is answered once the agents have disconnected. An agent does that after its checkpoint daemon has made
+   its last changes and has given up its claims, so the user's next command can use `save`.
 """
 
 from ....protocol.control.operator_request import OperatorRequest
@@ -15,6 +17,7 @@ from ....protocol.log_events.job import StoppingEvent
 from ..policies.moves import plans
 from ..policies.stops import stopping
 from ..saves.tracking import outcomes
+from ..state import wording
 from ..state.commands import Answer
 from ..state.events import StopAsked
 from ..state.job_state import JobState
@@ -23,6 +26,9 @@ from . import tentative_restart
 
 ANSWER_S = 70.0
 """A rank tests the checkpoint directory for up to a minute before it answers."""
+EXIT_S = 20.0
+"""How long the agents may take to exit. An agent ends its daemon in half that time, and may then need minutes to free
+its memory. The controller's own agent kills the controller after 35 s."""
 
 
 def begin(job: JobState, request: OperatorRequest, why: str) -> None:
@@ -30,12 +36,12 @@ def begin(job: JobState, request: OperatorRequest, why: str) -> None:
     stop = job.stop
     asked = StopAsked(request.code, why)
     job.editions.ends_with_attempt = True
+    if request.waits:
+        stop.stoppers.append(request.name)
     is_training = stop.request is None and job.round.times.entered is not None and job.tracks_checkpoints
     if request.forces or not is_training or plans.make_tentative(job) is None:
         _carry_out(job, asked)
         return
-    if request.waits:
-        stop.stoppers.append(request.name)
     if stop.asked is None:
         stop.planned = f"{stop.planned}, {why}" if stop.planned else why
         stopping.start_deadline(job)
@@ -82,14 +88,30 @@ def _cannot_wait(job: JobState) -> bool:
 
 
 def _carry_out(job: JobState, asked: StopAsked) -> None:
-    stop = job.stop
-    text = ""
-    if stop.step > 0 and outcomes.is_stored(job, stop.step):
-        _, step = outcomes.current(job).stored
-        text = f"the checkpoint of step {step} is committed, and the job stops"
     job.disarm(Timer.SLOW_STOP)
     stopping.on_request(job, asked)
-    stop.asked = None
-    for name in stop.stoppers:
+    job.stop.asked = None
+
+
+def awaits_agents(job: JobState) -> bool:
+    """Whether a job that has stopped its ranks still waits for agents to exit, because a command waits (rule 4)."""
+    if not job.stop.stoppers or not job.roster.attached:
+        return False
+    if not job.stop.awaits_agents:
+        job.stop.awaits_agents = True
+        job.arm(Timer.STOP, EXIT_S)
+    return job.is_pending(Timer.STOP)
+
+
+def answer(job: JobState, stored: str | None) -> None:
+    """Answer the commands that wait for the job's end. stored: where a later job resumes"""
+    if not job.stop.stoppers:
+        return
+    text = f"the job has ended with code {job.code}"
+    if stored is not None:
+        text += f"; {stored}"
+    if late := sorted(agent.name for agent in job.roster.attached):
+        text += f"; these agents have not exited within {EXIT_S:g} s: {wording.listing(late)}"
+    for name in job.stop.stoppers:
         job.answer(Answer(name, text=text))
-    stop.stoppers.clear()
+    job.stop.stoppers.clear()

@@ -122,8 +122,8 @@ def _is_another_called(job: JobState) -> bool:
 
 
 def _has_live_process(job: JobState) -> bool:
-    """Whether any process is alive, or is dying with an unknown exit status."""
-    if job.script.spares_wait:
+    """Whether any process is alive, or is dying with an unknown exit status. A stopped job needs no hot spare."""
+    if job.script.spares_wait or job.stop.request is not None:
         return job.roster.has_any(_is_live_rank)
     return sum(len(job.roster.census.of[standing]) for standing in _ABSENT) < job.roster.size
 

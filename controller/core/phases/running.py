@@ -191,7 +191,7 @@ def _complete_function(job: JobState) -> None:
     job.script.spares_wait = job.round.assignments[0].state.spare_mode is SpareMode.WAITS
     job.script.has_exited = len(job.round.exited) == job.round.size
     starting = [record.slot for record in job.roster.slots() if record.standing is SlotStatus.STARTING]
-    if starting and not job.script.spares_wait:
+    if starting and not job.script.spares_wait and job.stop.request is None:
         text = f"waiting for hot spares that are still starting (startup_timeout): {wording.listing(starting)}"
         job.log(WaitingEvent(text))
     outcomes.note_returned(job)

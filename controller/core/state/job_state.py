@@ -128,7 +128,9 @@ class StopState(msgspec.Struct):
     asked: StopAsked | None = None
     """The request of `perdure stop`, while it can be called off; see `phases/operator_stop.py`."""
     stoppers: list[str] = []
-    """The names of the operator requests that wait for its outcome."""
+    """The names of the operator requests that wait until it is called off, or the job has ended."""
+    awaits_agents: bool = False
+    """Whether the job has ended, except that its agents must exit before those requests are answered."""
     cause: str | None = None
     """Why Slurm has sent the signal behind `request`, if that is known; see `policies/stops/stop_cause.py`."""
     awaits_cause: bool = False

@@ -77,3 +77,21 @@ def test_a_controller_that_would_ignore_the_ranges_of_a_rollback_is_another_vers
     monkeypatch.setattr(live_job, "AgentSocket", lambda *args, **kwargs: wire)
     monkeypatch.setattr(live_job, "_read_endpoint", lambda run_dir: (endpoint, None))
     assert "another release of perdure" in said(capsys, "rollback", "10", "--skip", "11-20", "--run-dir", ".")
+
+
+@pytest.mark.parametrize("is_requeued", [False, True])
+def test_a_stop_whose_last_reply_is_lost_succeeds_and_spares_the_next_attempt(monkeypatch, is_requeued) -> None:
+    run_dir = RunDirectory(Path("run"))
+    Endpoint("job", 1, 1, "tcp://127.0.0.1:1", this_process(), "key").publish(run_dir.endpoint)
+
+    async def accept_and_end(endpoint, keys, message, on_progress):
+        assert endpoint.attempt == 1
+        on_progress()
+        if is_requeued:
+            msgspec.structs.replace(endpoint, attempt=2).publish(run_dir.endpoint)
+        else:
+            run_dir.write_exit_status(75, "stopped")
+
+    monkeypatch.setattr(live_job, "load_keys", lambda path: None)
+    monkeypatch.setattr(live_job, "_offer", accept_and_end)
+    assert main(["stop", "--requeue", "--run-dir", "run"]) == 0

@@ -5,6 +5,10 @@ from pathlib import Path
 
 import pytest
 
+from perdure.checkpoint_io.directory.claim import CLAIM
+from perdure.cli.launch.launch_liveness import is_locked
+
+from ...mentions import Mentions
 from ...suites import in_release
 from ..operator_commands import perdure
 
@@ -87,6 +91,27 @@ def test_a_stop_is_called_off_until_its_checkpoint_is_stored_or_it_is_forced(lau
     assert job.wait_end() == 143
     end = json.loads((job.run_dir / "verdict.json").read_text())
     assert ("lost_steps" in end["remarks"], end["safe_step"] > 0) == (is_forced, not is_forced)
+
+
+EXITS_SLOWLY = """
+import atexit
+atexit.register(time.sleep, 1.0)
+"""
+
+
+@pytest.mark.parametrize("options", [(), in_release(("--force",))])
+def test_a_stop_returns_when_the_job_has_given_up_its_directories(launch, tmp_path, options):
+    saves = tmp_path / "saves"
+    job = launch(KIT + EXITS_SLOWLY + RELOADED, nodes=("n0", "n1"), nproc=1, save=saves, env={"LOOP": "stop"})
+    job.set_flag("repaired")
+    job.wait_for(lambda: job.events("step")[2:], "the second step")
+    code, text = perdure(job, "stop", "--run-dir", job.run_dir, *options)
+    assert not list(saves.glob(f"{CLAIM}*"))
+    assert not is_locked(job.run_dir / "lock")
+    step = max(each.more["step"] for each in job.events("step"))
+    assert (code, text) == (0, Mentions("code 143", f"step {step} is committed"))
+    assert "not exited" not in text
+    assert job.wait_end() == 143
 
 
 STOPS_ITSELF = """

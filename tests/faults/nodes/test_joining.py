@@ -146,6 +146,7 @@ def test_agents_and_commands_reach_a_separate_controller_with_a_file_of_keys(tmp
         job.wait_round(3)
         assert "needs the job's keys" in perdure("stop", *reach[:2]).stderr
         assert perdure("stop", *reach).returncode == 0
+        assert job.log("ended"), "the command returns after the controller's last line"
         assert job.wait_end() == ExitCode.TERMINATED
         job.assert_nothing_left()
     finally:

@@ -2,11 +2,13 @@
 
 import pytest
 
+from perdure.controller.core.phases.operator_stop import EXIT_S
 from perdure.controller.core.state import wording
-from perdure.controller.core.state.events import StopAsked, Tick
+from perdure.controller.core.state.events import Opened, StopAsked, Tick
 from perdure.controller.core.state.phase import JobPhase
 from perdure.protocol.control.operator_request import Action
 from perdure.protocol.control.script_requests import CommandLimits, FrameworkCheckpoint, FrameworkSave
+from perdure.protocol.messages.controller_agent import SlotPhase
 
 from ....mentions import Mentions
 from ..harness_with_operator import OperatedHarness
@@ -21,8 +23,8 @@ def asked(core=None, **fields):
     return core
 
 
-def is_final(core, outcome=""):
-    return core.order("n0").ends and not core.order("n0").tentative and core.outcome() == outcome
+def is_final(core):
+    return core.order("n0").ends and not core.order("n0").tentative and core.outcome() is None
 
 
 def finished(core):
@@ -39,9 +41,50 @@ def test_the_job_ends_once_the_step_is_stored():
     all_report(core, awaits_stop=21)
     assert core.outcome() is None
     core.published(21)
-    assert is_final(core, Mentions("step 21 is committed"))
+    assert is_final(core)
     end = finished(core)
     assert (end.code, end.reason, end.remarks) == (143, "perdure stop by ada", {})
+    assert core.outcome() == Mentions("code 143", "step 21 is committed")
+
+
+@pytest.mark.parametrize("forces", [False, True])
+@pytest.mark.parametrize("then", ["exits", "stays", "failover"])
+def test_the_command_waits_until_all_agents_have_exited(forces, then):
+    core = asked(forces=forces)
+    all_report(core, passed=20)
+    core.published(21)
+    all_report(core, awaits_stop=21)
+    core.returns(*core.assigned, left=True)
+    leave(core)
+    core.link_lost("n0")
+    core.do(Tick(), EXIT_S - 1)
+    assert (core.outcome(), core.finished) == (None, None)
+    if then == "exits":
+        core.link_lost("n1")
+    elif then == "stays":
+        core.do(Tick(), 1.0)
+    else:
+        core.do(Opened("job", 1, 2, 2, core.settings))
+    assert core.finished.code == 143
+    assert core.outcome() == Mentions("step 21 is committed")
+    assert core.outcome().endswith(": n1") == (then == "stays")
+
+
+def test_a_job_waits_for_no_agent_unless_a_command_does():
+    core = asked(forces=True, waits=False)
+    core.returns(*core.assigned, left=True)
+    leave(core)
+    assert core.finished.code == 143
+
+
+def test_a_stopped_job_waits_for_no_hot_spare():
+    core = OperatedHarness(active_world_size=1).open()
+    core.gone("n1/0")
+    core.report("n1/0", generation=2, phase=SlotPhase.STARTING, exit=None)
+    asked(core, forces=True)
+    core.returns("n0/0", left=True)
+    core.gone("n0/0", 0)
+    assert (core.ending[0], core.logged("waiting")) == (143, [])
 
 
 @pytest.mark.parametrize(("code", "command"), [(143, "perdure stop --force"), (75, "perdure stop --requeue --force")])
@@ -78,7 +121,8 @@ def test_the_command_names_the_step_that_a_framework_has_saved():
     all_report(core, passed=20)
     core.do(FrameworkCheckpoint(step=21, round=0, seconds=1.0))
     all_report(core, awaits_stop=0)
-    assert is_final(core, Mentions("step 21 is committed"))
+    finished(core)
+    assert core.outcome() == Mentions("step 21 is committed")
 
 
 def test_an_earlier_failure_does_not_keep_a_loop_running_that_saves_after_the_stop():
@@ -114,7 +158,7 @@ def test_the_operators_code_survives(event):
     if event == "requeue signal":
         core.do(StopAsked(75, "SIGUSR1"))
     core.fault("n0/0")
-    assert (core.ending[0], core.outcome()) == (143, "")
+    assert (core.ending[0], core.outcome()) == (143, None)
 
 
 @pytest.mark.parametrize("is_signal", [False, True])
