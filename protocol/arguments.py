@@ -24,6 +24,7 @@ _OPTION = re.compile(r"--[A-Za-z][\w.-]{0,63}(?==|\Z)|-[A-Za-z]\Z", re.ASCII)
 """A longer word with one dash has no name, because it may contain its value, as `-pSECRET` does."""
 _OVERRIDE = re.compile(r"\+{0,2}[a-z_][a-z0-9_./]{0,63}(?==[^=])")
 """The key in Hydra's `key=value`, but not the text before the padding of base64."""
+_PUBLIC_VALUE = re.compile(r"true|false|null|none|-?\d[\d_.]{0,11}(e[-+]?\d+)?", re.ASCII | re.IGNORECASE)
 
 
 def arguments_of(command: Sequence[str]) -> Arguments:
@@ -61,6 +62,21 @@ def _script_words(command: Sequence[str]) -> Sequence[str]:
     if words[:1] in (["-m"], ["-c"]):
         return words[1:]
     return words
+
+
+def shown(words: Sequence[str]) -> str:
+    """Return arguments for the log. Of their values, only short numbers and truth values are shown."""
+    return " ".join(map(_shown_word, words))
+
+
+def _shown_word(word: str) -> str:
+    match = _OPTION.match(word) or _OVERRIDE.match(word)
+    if match is None:
+        return word if _PUBLIC_VALUE.fullmatch(word) else "..."
+    name, _, value = word.partition("=")
+    if not value or _PUBLIC_VALUE.fullmatch(value):
+        return word
+    return f"{name}=..."
 
 
 def digest_of(arguments: Arguments) -> str:

@@ -45,6 +45,7 @@ from .phases import (
     planned_restart,
     planning,
     released,
+    reloading,
     running,
     tentative_restart,
 )
@@ -238,7 +239,9 @@ _IN_EVERY_PHASE = (
     Rule(retention.drop_postponed, when=lambda job: job.training.losses.postponed),
     Rule(directory_move.confirm, when=lambda job: job.saves.moves.home),
     # 5. Operators' requests.
+    Rule(reloading.follow, when=lambda job: job.editions.reload),
     Rule(operator_requests.advance, when=lambda job: job.operator.pending),
+    Rule(reloading.report_settings, when=lambda job: job.editions.setting),
     # 6. Orderly stops. A deadline is extended, and a restart called off, before either is enforced.
     Rule(stop_deadline.adapt, when=lambda job: job.stop.advancing),
     Rule(operator_stop.decide, when=lambda job: job.stop.asked),

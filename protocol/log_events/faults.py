@@ -386,7 +386,7 @@ class DivergedEvent(LogEvent, tag="diverged", frozen=True, kw_only=True):
 
 
 class KeptCodeEvent(LogEvent, tag="kept_code", frozen=True, kw_only=True):
-    """Python files differ from those that the job keeps, cannot be kept, or have failed after a reload.
+    """Python files differ from the job's or cannot be kept, a reload has failed, or its arguments are kept or dropped.
 
     Action: To apply an edit, see [Edits during a job](operating.md#edits-during-a-job).
     """

@@ -133,7 +133,7 @@ class PlannedEvent(LogEvent, tag="planned", frozen=True):
 
 
 class OperatorEvent(LogEvent, tag="operator", frozen=True, kw_only=True):
-    """An operator's `perdure checkpoint`, `set` or `rollback` has succeeded, or with a warning has failed."""
+    """An operator's `perdure checkpoint`, `set`, `reload` or `rollback` has succeeded, or with a warning has failed."""
 
     command: str
     """The name of the command."""

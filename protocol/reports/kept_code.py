@@ -13,12 +13,14 @@ class Launch(msgspec.Struct, frozen=True, omit_defaults=True):
     digest: Identifies the command as the user has given it.
     framework: The adapter that is attached, if any.
     is_unmodified, is_framework_detected: See `AgentOptions`.
+    may_ignore_arguments: The command names no Python program, so appended arguments may never reach the script.
     """
 
     digest: str = ""
     framework: str = ""
     is_unmodified: bool = False
     is_framework_detected: bool = False
+    may_ignore_arguments: bool = False
 
 
 class CodeReport(msgspec.Struct, frozen=True, tag="kept_code", omit_defaults=True):
@@ -44,6 +46,7 @@ class CodeOrders(msgspec.Struct, frozen=True, omit_defaults=True):
     digest_count: The number of files that the edition has kept.
     digests: Their digests, only for an agent that lacks some.
     turn: For the first few agents, their place in the order in which they store files.
+    arguments: What `perdure reload` has appended to the ranks' command.
     """
 
     edition: int = 0
@@ -51,3 +54,4 @@ class CodeOrders(msgspec.Struct, frozen=True, omit_defaults=True):
     digest_count: int = 0
     digests: dict[str, int] = {}
     turn: int | None = None
+    arguments: tuple[str, ...] = ()

@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from ...protocol.frameworks import framework_of
+from ...protocol.frameworks import PYTHON, framework_of
 from ...protocol.host.gpus import torch_has_rocm
 from ...protocol.messages.controller_agent import ExplicitSetting
 from ...protocol.names import AgentName
@@ -116,7 +116,16 @@ class AgentOptions:
 
     @property
     def launch(self) -> Launch:
-        return Launch(self.command_digest, framework_of(self.command), self.is_unmodified, self.is_framework_detected)
+        # A word with a space may be the line of `bash -c`.
+        has_python = any(PYTHON.fullmatch(word) and " " not in word for word in self.command)
+        has_script = any(word.endswith(".py") for word in self.command[:1])
+        return Launch(
+            self.command_digest,
+            framework_of(self.command),
+            self.is_unmodified,
+            self.is_framework_detected,
+            may_ignore_arguments=not (has_python or has_script),
+        )
 
     @property
     def program(self) -> str:

@@ -128,11 +128,11 @@ class RankSupervisor:
         self.forks.environ = dict(self.environment.base)
 
     def follow_edition(self, directive: Directive) -> None:
-        """Start further processes with the code that `directive` names."""
+        """Start further processes with the code and the arguments that `directive` names."""
         if not self.kept_code.follow(directive):
             return
         self.environment.add(self.kept_code.variables)
-        self.forks.start_over(self.environment.base)
+        self.forks.start_over(self.environment.base, self.kept_code.arguments)
         # The controller replaces all processes that it knows of, but it may not have heard of the newest ones.
         for slot, process in self.processes.items():
             local = self._machine.slots[slot]
@@ -228,8 +228,9 @@ class RankSupervisor:
         fork_server = None
         if action.spare:
             fork_server = self.forks.server_for(action.slot)
+        appended = self.kept_code.arguments
         process = await spawn(
-            context.options.command_of(index),
+            [*context.options.command_of(index), *appended],
             action.slot,
             action.generation,
             environ,
@@ -239,7 +240,8 @@ class RankSupervisor:
             settings=job.settings,
             world_size=job.directive.world_size,
         )
-        if environ.get(EDITION) != self.environment.base.get(EDITION):  # a reload has overtaken the start
+        has_other_code = environ.get(EDITION) != self.environment.base.get(EDITION)
+        if has_other_code or appended != self.kept_code.arguments:  # a reload has overtaken the start
             process.kill_at_once()
         return process
 

@@ -224,9 +224,12 @@ class RoundCheck:
         """Leave out the steps that had other rates on purpose. Within an edition, new rates would be lost state."""
         if entry is None or not self.has_new_rates:
             return entry
-        if self._edition and entry.conditions.edition == self._edition:
+        if self._is_of_edition(entry):
             return entry
         return replace(entry, steps=[])
+
+    def _is_of_edition(self, entry: Entry) -> bool:
+        return bool(self._edition) and entry.conditions.edition == self._edition
 
     @_guarded
     def note_batch(self, batch: object) -> None:
@@ -315,7 +318,7 @@ class RoundCheck:
         self._losses.add_unseen(step)
         if recorder is not None:
             recorder.end_blank_step(step)
-        can_compare = recorder is not None and self._entry is not None
+        can_compare = recorder is not None and self._entry is not None and bool(self._entry.steps)
         if self._report is None or step <= self._report.resumed_step:
             return
         if not can_compare:
@@ -459,8 +462,8 @@ class RoundCheck:
         for checkpoint, kind, drafts, state in checkpoints:
             steps = [draft.read() for draft in drafts if draft.has_begun or draft is self._stored_early]
             # A framework's checkpoint must not inherit the records of one that it has replaced.
-            if steps or state or checkpoint == native_id(checkpoint.step):
-                files = dict(drafts[0].files)
+            files = dict(drafts[0].files)
+            if steps or state or files or checkpoint == native_id(checkpoint.step):
                 entries.append(Entry(checkpoint, kind, self._conditions(self._recorder), steps, state, files))
         if entries:
             self._file.add(entries)
@@ -524,8 +527,6 @@ class RoundCheck:
             return
         if draft.is_pending and not self._is_frozen:
             await_queued_work()
-        if self._changed_files is None:
-            self._changed_files, self._volatile_files = SETUP_FILES.compare(entry.files)
         found = weigh(entry, index, draft.read(), conditions)
         is_known_other = self._known is not None and self._known.comparison <= Comparison.OTHER_BATCH
         if self._evidence.has_other_inputs or is_known_other:
@@ -646,6 +647,10 @@ class RoundCheck:
         return doubts
 
     def _send_with_doubt(self, report: ResumeCheck) -> None:
+        entry = self._entry
+        # The checkpoint of a stop has no recorded step, so only these checksums can show an edit before the requeue.
+        if self._changed_files is None and entry is not None and self._is_of_edition(entry):
+            self._changed_files, self._volatile_files = SETUP_FILES.compare(entry.files)
         doubts = self.doubts()
         doubt = max(doubts, key=lambda doubt: (doubt.refusal is not None, doubt.is_lasting), default=Doubt(""))
         report = replace(

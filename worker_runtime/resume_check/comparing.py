@@ -47,7 +47,8 @@ def compare(entry: Entry | None, index: int, step: StepRecord, conditions: Condi
     is_new_launch = earlier.attempt != conditions.attempt
     if earlier.script != conditions.script:
         return StepComparison(Comparison.NO_RECORD, doubt="the step differs, but the script has changed")
-    if is_new_launch and earlier.arguments != conditions.arguments:
+    is_reloaded = earlier.edition != conditions.edition
+    if (is_new_launch or is_reloaded) and earlier.arguments != conditions.arguments:
         return StepComparison(Comparison.NO_RECORD, doubt="the step differs, but the script's arguments have changed")
     if is_new_launch and result.comparison is Comparison.OTHER_RATES:
         return StepComparison(Comparison.NO_RECORD, doubt=f"this launch has the learning rate {result.detail}")

@@ -6,6 +6,7 @@ changed file, of which that node has only the digest.
 
 from msgspec.structs import replace
 
+from ....protocol.arguments import shown
 from ....protocol.exit_codes import ExitCode
 from ....protocol.log_events.faults import KeptCodeEvent
 from ....protocol.reports.kept_code import CodeOrders, CodeReport, Launch
@@ -26,14 +27,36 @@ def on_agent(job: JobState, agent: str, launch: Launch) -> None:
     """Record the command of an agent that joins. The first one decides whether the attempt is a requeue."""
     editions = job.editions
     edition = editions.current
-    if edition is None or (not editions.is_chosen and edition.launch_with(launch.digest) is None):
-        edition = Edition(editions.next_id(job.began_wall + job.age_s))
+    if edition is None or not editions.is_chosen:
+        edition = _first_edition(job, launch)
+    if launch.may_ignore_arguments:
+        editions.without_arguments = agent
     if edition.launch_with(launch.digest) is None:
         edition = replace(edition, launches=(*edition.launches, launch)[-LAUNCHES_KEPT:])
     editions.current = edition
     editions.is_chosen = True
     if agent not in editions.first_agents and len(editions.first_agents) < FIRST_AGENTS:
         editions.first_agents = [*editions.first_agents, agent]
+
+
+def _first_edition(job: JobState, launch: Launch) -> Edition:
+    """Continue the previous attempt's edition or begin one, and log what becomes of the appended arguments."""
+    edition = Edition(job.editions.next_id(job.began_wall + job.age_s))
+    previous = job.editions.current
+    if previous is None:
+        return edition
+    if previous.launch_with(launch.digest) is not None:
+        edition = previous
+    elif launch.digest in previous.requeued_commands:
+        edition = replace(edition, arguments=previous.arguments)
+    appended = f"the arguments that `perdure reload` has appended ({shown(previous.arguments)})"
+    if edition.arguments:
+        job.log(KeptCodeEvent(f"the requeue keeps {appended}"))
+    elif previous.arguments:
+        text = f"this launch takes only its own command line, without {appended}"
+        fix = f"if it lacks them, run {job.recommended('reload')} with them again"
+        job.log(KeptCodeEvent(f"{text}; {fix}", level="warning"))
+    return edition
 
 
 def on_report(job: JobState, report: CodeReport) -> None:
@@ -66,7 +89,7 @@ def shared_orders(job: JobState) -> CodeOrders:
     if editions.current is None:
         return CodeOrders()
     before_reload = 0 if editions.reload is None else editions.reload.before.id
-    return CodeOrders(editions.id, before_reload, len(editions.current.digests))
+    return CodeOrders(editions.id, before_reload, len(editions.current.digests), arguments=editions.current.arguments)
 
 
 def own_orders(job: JobState, agent: str, shared: CodeOrders) -> CodeOrders:

@@ -3,8 +3,10 @@
 Requests are events, so a failover controller continues them from the journal, and answers when the command resends.
 """
 
+from ....protocol.arguments import shown
 from ....protocol.config.knobs import show
 from ....protocol.control.operator_request import Action, OperatorRequest
+from ....protocol.exit_codes import ExitCode
 from ....protocol.host.grouping import grouped
 from ....protocol.host.host_lists import BadHostList, expand
 from ....protocol.host.text import counted, excerpt
@@ -18,7 +20,7 @@ from ..state.job_state import JobState
 from ..state.operator import PendingRequest
 from ..state.phase import ENDING, IN_THE_FUNCTION, Timer
 from ..state.roster import COMING, SlotRecord
-from . import operator_rollback, operator_stop, requested_steps
+from . import operator_rollback, operator_stop, reloading, requested_steps
 
 ANSWERS_KEPT = 1000
 """How many answers are kept for requests that arrive twice. A client repeats its request only for seconds."""
@@ -36,14 +38,22 @@ def on_request(job: JobState, event: OperatorAsked) -> None:
         _accept(job, request)
     else:
         refusal = _execute(job, request)
-        is_restart = request.action is not Action.STOP and job.stop.planned and job.phase in IN_THE_FUNCTION
-        if request.waits and not refusal and is_restart:
-            job.stop.operators.append(request.name)
-        is_final = request.name not in (*job.stop.operators, *job.stop.stoppers)
-        job.answer(Answer(request.name, refusal, is_final=is_final))
+        job.answer(Answer(request.name, refusal, is_final=bool(refusal) or not _awaits_outcome(job, request)))
     if len(answers) > ANSWERS_KEPT:
         # Drop the oldest final answer. The others belong to requests that are under way, which must not run twice.
         del answers[next(name for name, answer in answers.items() if answer.is_final)]
+
+
+def _awaits_outcome(job: JobState, request: OperatorRequest) -> bool:
+    """Let the command of an accepted request wait for its outcome, if there is one. Return whether it waits."""
+    if request.action is Action.STOP:
+        return request.name in job.stop.stoppers
+    if request.action is Action.RELOAD:
+        return request.waits
+    if not request.waits or not job.stop.planned or job.phase not in IN_THE_FUNCTION:
+        return False
+    job.stop.operators.append(request.name)
+    return True
 
 
 def _title(request: OperatorRequest) -> str:
@@ -51,6 +61,8 @@ def _title(request: OperatorRequest) -> str:
     words.append("--force" if request.forces else "")
     words += (f"--skip {each}" for each in request.skip_ranges)
     words += (f"{name}={show(value).removesuffix(' s')}" for name, value in request.values.items())
+    if request.arguments:
+        words.append(f"-- {shown(request.arguments)}")
     given = excerpt(" ".join(filter(None, words)))
     return f"perdure {request.action.value}{f' {given}' if given else ''} by {request.who}"
 
@@ -94,15 +106,13 @@ def _execute(job: JobState, request: OperatorRequest) -> str:
         case Action.STOP:
             if job.phase in ENDING:
                 return "the job is already ending"
+            job.editions.is_stopped_for_requeue = request.code == ExitCode.REQUEUE
             operator_stop.begin(job, request, why)
             return ""
         case Action.DRAIN:
             return _drain(job, request.target, why)
         case Action.RELOAD:
-            # Ranks check the new code when they report their last step, which they have done already.
-            if job.stop.planned and job.stop.step >= 0 and not job.stop.renews and job.phase in IN_THE_FUNCTION:
-                return f"the ranks are already stopping ({job.stop.planned}) and cannot check the new code; try again"
-            return plans.plan_restart(job, why, renews=True)
+            return reloading.begin(job, request, why)
         case Action.GROW:
             return _grow(job, why)
         case _:

@@ -93,6 +93,8 @@ def cancel(job: JobState) -> None:
     """Cancel the planned restart, because the training function has completed and must not run again."""
     job.log(PlannedEvent(f"{job.stop.planned}: restart cancelled, because the training is complete"))
     tentative_restart.answer_operators(job)
+    tentative_restart.answer_operators(job, "the training has completed with the earlier code")  # only reloads are left
+    job.editions.requested = []
     job.stop = StopState()
     job.disarm(Timer.GRACE)
 

@@ -9,7 +9,7 @@ Rules:
    A loop that saves only after `should_stop` cannot turn back, so it may stop only if checkpoints are not failing.
 4. After a stop step is agreed, the restart is called off only while all ranks wait. Otherwise some ranks would save or
    return while others train on.
-5. An operator's command receives the outcome.
+5. An operator's command receives the outcome. A reload that has not failed by then goes on in `reloading.py`.
 6. No user has asked for a preventive move, so that is also called off if the loop may not save its last step.
 7. `perdure stop` begins in the same way (`operator_stop.py`).
 """
@@ -20,6 +20,7 @@ from ....protocol.log_events.job import CalledOffEvent
 from ..agents import sizing
 from ..policies.moves import plans
 from ..policies.nodes import move_conditions, move_outcome
+from ..policies.processes import editions
 from ..policies.stops import stopping
 from ..saves.tracking import outcomes
 from ..state import wording
@@ -57,6 +58,9 @@ def answer_operators(job: JobState, error: str = "") -> None:
     for name in job.stop.operators:
         job.answer(Answer(name, error))
     job.stop.operators.clear()
+    if error:
+        for each in job.editions.requested:
+            editions.answer(job, each, error=error)
 
 
 def _can_resume_from(job: JobState, step: int) -> bool:
@@ -150,8 +154,10 @@ def _call_off(job: JobState, tentative: TentativeRestart, why: str) -> bool:
     assert job.stop.request is None, "a stop request makes the restart final, so resetting `job.stop` loses none"
     text = f"called off, and training continues: {why}"
     answer_operators(job, text)
+    job.editions.requested = []
     if job.stop.asked is not None:
         job.editions.ends_with_attempt = False
+        job.editions.is_stopped_for_requeue = False
         command = "stop --requeue --force" if job.stop.asked.code == ExitCode.REQUEUE else "stop --force"
         text += f"; repair that and try again, or give up the unsaved steps with {job.recommended(command)}"
     for name in job.stop.stoppers:

@@ -133,6 +133,8 @@ class Timer(str, Enum):
     """Deadline for all ranks to block in a repeated call of `should_stop` after some have."""
     OPERATOR = "operator"
     """The earliest deadline of an operator's request."""
+    RELOAD = "reload"
+    """Deadline for the ranks to finish their first step after a reload."""
     CHAOS = "chaos"
     """The time of the next injected fault."""
     STOP = "stop"

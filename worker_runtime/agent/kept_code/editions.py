@@ -40,12 +40,15 @@ class KeptCode:
         """The files that were last found to differ."""
         self.variables: dict[str, str] = {}
         """The environment variables that give a process the current edition."""
+        self.arguments: tuple[str, ...] = ()
+        """What that edition appends to the ranks' command."""
 
     def follow(self, directive: Directive) -> bool:
         """Take the controller's orders. Return whether they have another edition."""
         is_other = directive.code_orders.edition not in (0, self._id)
         if is_other:
             self._id = directive.code_orders.edition
+            self.arguments = directive.code_orders.arguments
             if self._context.machine.job.settings.keep_code:
                 self._begin(directive)
         if copy := self._copies.get(self._id):

@@ -53,6 +53,7 @@ class Forks:
         self._argv = () if target is None else (target.name, *target.arguments)
         if target is not None and target.is_module:
             self._argv = script_arguments(target.name, target.arguments)
+        self._appended: Sequence[str] = ()
         self._log = log
         self._debug = debug
         self._log_for_job = log_for_job or log
@@ -84,8 +85,9 @@ class Forks:
         self._before_reload: dict[Slot, int] = {}
         """For each slot that has reported imports before the latest reload, the generation that did."""
 
-    def start_over(self, environ: Environ) -> None:
-        """Forget the script's imports and end the server, because the job takes other files."""
+    def start_over(self, environ: Environ, appended: Sequence[str] = ()) -> None:
+        """Forget the script's imports and end the server, because the job takes other files or appends arguments."""
+        self._appended = appended
         self.environ = dict(environ)
         self._before_reload |= {slot: generation for slot, (generation, _) in self._reported.items()}
         self._reported.clear()
@@ -166,8 +168,9 @@ class Forks:
             return
         self._scope.cancel()
         self._scope = trio.CancelScope()
+        argv = (*self._argv, *self._appended)
         self._server = ForkServer(
-            self.environ, self._log, best, argv=self._argv, debug=self._debug, on_unused=self._on_unused
+            self.environ, self._log, best, argv=argv, debug=self._debug, on_unused=self._on_unused
         )
         self._nursery.start_soon(_serve, self._server, self._scope)
 

@@ -81,6 +81,18 @@ def on_settings(job: JobState, event: ScriptConfigured) -> None:
         _apply(job, replace(event, values=values))
 
 
+def restore_settings(job: JobState, values: dict[str, Value]) -> None:
+    """Return to the script's earlier settings. A script that has none would not replace those of a failed reload."""
+    if values != job.script.asked:
+        job.script.asked = values
+        _apply(job, ScriptConfigured(values, limits=job.learning.known))
+
+
+def _end_unless_reloaded(job: JobState, why: str) -> None:
+    if not editions.go_back(job, why):
+        job.end(ExitCode.USAGE, why)
+
+
 def _warn_of_unused(job: JobState, values: Mapping[str, Value]) -> None:
     """Log the settings of a new process that differ from those which the script has given the job."""
     asked = job.script.asked
@@ -157,7 +169,7 @@ def _apply(job: JobState, event: ScriptConfigured) -> None:
     changed = [name for name in KNOBS if getattr(settings, name) != getattr(before, name)]
     if wrong := [*_conflicts(settings), *_too_late(job, settings, changed)]:
         cited = (cite(violation, settings, sources) for violation in wrong)
-        job.end(ExitCode.USAGE, "; ".join(f"{error.given}: {error.rule}; {error.fix}" for error in cited))
+        _end_unless_reloaded(job, "; ".join(f"{error.given}: {error.rule}; {error.fix}" for error in cited))
         return
     job.settings = settings
     job.sources = sources
@@ -346,10 +358,11 @@ def on_restriction(job: JobState, event: RestartRestricted) -> None:
     if agent is None or job.phase in ENDING:
         return
     if event.is_wrong_command:
-        job.end(ExitCode.USAGE, event.reason)
+        _end_unless_reloaded(job, event.reason)
         return
     if event.is_refusal:
-        job.script.refusal = event.reason
+        if not editions.go_back(job, event.reason):
+            job.script.refusal = event.reason
         return
     why = f"requested by a rank on {agent.node}: {event.reason}"
     if event.ends_job:
@@ -363,7 +376,7 @@ def on_restriction(job: JobState, event: RestartRestricted) -> None:
 
 def end_if_restart_is_forbidden(job: JobState) -> bool:
     """End the job instead of planning a restart, if a rank has asked for that."""
-    if job.script.refusal and not editions.excuses_refusal(job):
+    if job.script.refusal:
         return job.end(ExitCode.FAILED, job.script.refusal)
     why = job.script.forbids_restart
     if not why or not job.round.assignments:  # the first round is no restart

@@ -380,6 +380,9 @@ def _log(job: JobState, rank: int, check: ResumeCheck, result: ResumeResult, not
     if _may_be_wrong_record(job, rank, check):
         notes.append("the earlier run may have been corrupted")
     files = resume_proofs.describe_changed_files(resume)
+    if files and not check.comparison.differs:
+        level = "warning"
+        notes.append(f"{files} since the checkpoint")
     if check.comparison.differs and files:
         notes.append(files)
     elif check.comparison is Comparison.DROPPED_STATE:

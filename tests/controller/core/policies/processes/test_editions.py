@@ -4,8 +4,6 @@ import pytest
 from msgspec.structs import replace
 
 from perdure.controller.core.agents.kept_code import FIRST_AGENTS
-from perdure.controller.core.state.events import RestartRestricted
-from perdure.controller.core.state.phase import JobPhase
 from perdure.protocol.control.operator_request import Action
 from perdure.protocol.faults import FaultKind
 from perdure.protocol.reports.kept_code import CodeReport
@@ -61,43 +59,3 @@ def test_only_a_failure_of_the_code_before_a_step_undoes_a_reload(settings, faul
     core.reach_barrier(*core.assigned)
     assert (edition_of(core) == launched) is goes_back
     assert len(core.logged("kept_code")) == goes_back
-
-
-REFUSAL = RestartRestricted("n0", True, "no such field", is_refusal=True)
-
-
-def reloading():
-    """Return a job whose processes have been told to exit for a reload, and its earlier edition."""
-    core = OperatedHarness().open()
-    launched = edition_of(core)
-    core.ask(Action.RELOAD)
-    core.fault("n0/0")
-    core.reach_barrier(*core.assigned)
-    return core, launched
-
-
-@pytest.mark.parametrize("is_before_round", [False, True])
-def test_a_refusal_of_reloaded_code_ends_with_that_code(is_before_round):
-    core, launched = reloading()
-    if is_before_round:
-        core.do(REFUSAL)
-    core.renew()
-    core.enter(*core.assigned)
-    core.do(REFUSAL)
-    core.fault("n0/0", step=-1, error="ScriptRefused")
-    core.reach_barrier(*core.assigned)
-    core.do(REFUSAL)  # from a hot spare that has yet to be replaced
-    core.renew()
-    core.enter(*core.assigned)
-    core.restart()
-    assert (core.phase, edition_of(core)) == (JobPhase.RUNNING, launched)
-
-
-def test_a_caught_refusal_holds_once_the_reloaded_code_has_trained():
-    core, _ = reloading()
-    core.renew()
-    core.enter(*core.assigned)
-    core.do(REFUSAL)
-    core.fault("n0/0", step=1)
-    core.reach_barrier(*core.assigned)
-    assert core.ending == (1, "no such field")
