@@ -60,7 +60,8 @@ train()
 
 def begin(job, *words):
     job.wait_running()
-    command = [str(PERDURE), *map(str, words), "--run-dir", str(job.run_dir)]
+    end = words.index("--") if "--" in words else len(words)
+    command = [str(PERDURE), *map(str, (*words[:end], "--run-dir", job.run_dir, *words[end:]))]
     return LightPopen(command, env=job.env, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)
 
 

@@ -194,15 +194,55 @@ def test_a_reload_takes_the_edit_and_goes_back_if_that_fails(launch, code, tmp_p
     assert weights(job, 1) == [22]
 
     code.set_weight("undefined")
-    ask(job, "reload")
+    assert ask(job, "reload", code=1) == Mentions("trains on", "NameError")
     assert weights(job, 2) == [22]
 
     code.set_weight(333, check="raise RuntimeError('a bad loss')")
-    ask(job, "reload")
+    assert ask(job, "reload", code=1) == Mentions("trains on", "a bad loss")
     assert weights(job, 4) == [22]
     assert job.finish() == 0
-    failures = [line for line in lines(job) if "goes back" in line]
-    assert failures == [Mentions("NameError"), Mentions("a bad loss")]
+
+
+SCRIPTS_LOOP = """
+import torch
+if "exit" in sys.argv:
+    sys.exit(0)
+with open(os.path.join(os.environ["CODE"], "options.yaml")) as file:
+    file.read()
+model = torch.nn.Linear(1, 1)
+optimizer = torch.optim.SGD(model.parameters(), lr=0.0)
+is_first = True
+for step, _ in perdure.steps(10**6, model=model, optimizer=optimizer):
+    model(torch.ones(1)).backward()
+    optimizer.step()
+    if is_first:
+        emit("trains", arguments=sys.argv[1:])
+    is_first = False
+    if has_flag("release"):
+        break
+    time.sleep(0.05)
+"""
+
+
+def test_appended_arguments_outlast_a_kill_and_a_requeue_that_names_an_edited_file(launch, code, tmp_path):
+    def start(number):
+        return job.wait_for(lambda: job.events("trains")[number:], "the next start")[0]
+
+    (code.path / "options.yaml").write_text("dropout: 0.1")
+    options = {"env": code.env, "save": tmp_path / "save", "async_save": False, "command": ("train.py", "lr=1")}
+    job = launch(SCRIPTS_LOOP, nproc=1, framework="loop", **options)
+    start(0)
+    assert ask(job, "reload", "--", "lr=2") == Mentions("finished a step", "lr=2")
+    assert ask(job, "reload", "--", "exit", code=1) == Mentions("without running a step")
+    job.kill(start(2))
+    start(3)
+    (code.path / "options.yaml").write_text("dropout: 0.2")
+    job.signal_agent(signal.SIGUSR1)
+    assert job.wait_end() == 75
+    job.start()
+    assert job.wait_log("resume_check", "options.yaml")["level"] == "warning"
+    assert job.finish() == 0
+    assert [each.more["arguments"] for each in job.events("trains")] == [["lr=1"]] + [["lr=1", "lr=2"]] * 4
 
 
 def test_a_new_node_gets_the_code_from_the_run_directory(launch, code):
