@@ -52,6 +52,8 @@ class Cadence:
     def __init__(self, measurements: Measurements, note: Note, *, continuous: bool = False) -> None:
         self.steps = self.first_steps
         """The current interval in steps."""
+        self.has_interval = False
+        """Whether this process has derived that interval. Until then, it only serves the first measurements."""
         self.can_stand_by = False
         """Whether standby checkpoints can take the place of writes. Equal on all ranks."""
         self.standby_steps = 1
@@ -162,6 +164,7 @@ class Cadence:
         durable_s = max(self._durable)
         cost = Cost(self._step_s, measured.stall_s(CopyKind.DURABLE, self._slowdown_s(durable_s)), durable_s)
         steps, why = next_interval(self.steps, cost, measured.rate, ranks, continuous=self._continuous)
+        self.has_interval = True
         return self._adopt(due, now, steps, why)
 
     def _adopt(self, due: DueStep, now: float, steps: int, why: str | None) -> DueStep:
@@ -189,15 +192,8 @@ class LocalCadence(Cadence):
 
     def __init__(self, measurements: Measurements, note: Note) -> None:
         super().__init__(measurements, note)
-        self._has_interval = False
-        """Whether this process has derived an interval of writes."""
         self._is_measuring = False
         """Whether the writes wait until the delay of standby checkpoints is known."""
-
-    @property
-    def is_provisional(self) -> bool:
-        """Whether the intervals only serve the first measurements."""
-        return not self._has_interval
 
     @property
     def _knows_cost(self) -> bool:
@@ -207,9 +203,9 @@ class LocalCadence(Cadence):
         self._is_measuring = False
         if not self._knows_cost:  # also after a change of the world size or of the resilient function
             self.standby_steps = 1
-            self._has_interval = False
+            self.has_interval = False
         # The first interval of standby checkpoints does not wait for the first write, which may take many steps.
-        if self.can_stand_by and self._knows_cost and not self._has_interval:
+        if self.can_stand_by and self._knows_cost and not self.has_interval:
             intervals, _ = self._intervals(ranks)
             measuring_steps = self._measurements.steps_for_measuring(intervals.staged)
             self._is_measuring = measuring_steps is not None
@@ -226,7 +222,7 @@ class LocalCadence(Cadence):
                 return DueStep(due.step + 1, saved=False)
             return self._adopt(due, now, self.steps, why=None)
         intervals, why = self._intervals(ranks)
-        self._has_interval = True
+        self.has_interval = True
         self.standby_steps = intervals.staged
         return self._adopt(due, now, intervals.written, why)
 
@@ -236,7 +232,7 @@ class LocalCadence(Cadence):
         assumed_s = min(WRITE_COPIES * stall_s, MOST_ASSUMED_S)
         durable_s = median(self._durable or [assumed_s])  # one slow write must not leave steps unsaved
         held_s = measured.stall_s(CopyKind.LOCAL, self._slowdown_s(durable_s, assumed_s))
-        is_inherited = measured.is_inherited and not self._has_interval
+        is_inherited = measured.is_inherited and not self.has_interval
         cost = replace(
             Cost(self._step_s, held_s, durable_s), replication_s=self.replication_s, is_inherited=is_inherited
         )

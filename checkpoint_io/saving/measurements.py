@@ -176,10 +176,15 @@ class Measurements:
         """Whether the time of the running step is needed for a delay."""
         return bool(self._open)
 
+    @property
+    def is_measuring_delay(self) -> bool:
+        """Whether the stall of a standby checkpoint still lacks its delay, which the next steps may show."""
+        is_early = self._ended is not None and self._ended[0] < self._pause_until
+        return self.may_pause and is_early and self._delay_s(CopyKind.STANDBY) is None
+
     def steps_for_measuring(self, wanted_steps: int) -> int | None:
         """Return the interval that standby checkpoints need in place of `wanted_steps` for their delay, if any."""
-        is_early = self._ended is not None and self._ended[0] < self._pause_until
-        if not self.may_pause or not is_early or self._delay_s(CopyKind.STANDBY) is not None:
+        if not self.is_measuring_delay:
             return None
         if wanted_steps < QUIET_STEPS or any(self._delays[CopyKind.STANDBY]):  # a suspected delay is confirmed soon
             return QUIET_STEPS

@@ -130,10 +130,9 @@ class Schedule:
         return {tier: steps for tier, due_steps in self._due_steps.items() if (steps := due_steps.interval)}
 
     @property
-    def is_local_interval_provisional(self) -> bool:
-        """See `LocalCadence.is_provisional`. Only rank 0 knows that."""
-        cadence = self._cadences.get(Tier.LOCAL)
-        return isinstance(cadence, LocalCadence) and cadence.is_provisional
+    def is_provisional(self) -> bool:
+        """Whether one of those intervals only serves the first measurements. Only rank 0 knows that."""
+        return not all(self._cadences[tier].has_interval for tier in self.automatic_intervals)
 
     def postpone(self, step: int) -> None:
         self._postponed = {step + 1: self.tiers(step)}

@@ -159,7 +159,8 @@ class Standbys:
             return StandbyOutlook(interval.steps, is_delayed=is_delayed)
         # A job that saves nearly every step has no standby checkpoints to measure.
         is_measured = agreement.maxima.stall_us > 0 or self._saved_count > LEAST_COPIES[CopyKind.STANDBY]
-        return StandbyOutlook(steps, is_measured, is_delayed=is_delayed)
+        is_provisional = bool(agreement.maxima.is_measuring)
+        return StandbyOutlook(steps, is_measured, is_delayed=is_delayed, is_provisional=is_provisional)
 
     def _is_delayed(self, agreement: Agreement) -> bool:
         if self._is_default and agreement.maxima.hook_effect == HookEffect.UNKNOWN:
@@ -200,6 +201,7 @@ class Standbys:
             lacks_memory=int(lacks_memory),
             steps=self._measurements.wanted_steps(),
             stall_us=round(1e6 * self._measurements.stall_s(CopyKind.STANDBY)),
+            is_measuring=int(self._measurements.is_measuring_delay),
             local_steps=local_steps,
             local_write=int(self._write_state(agreement.written_step)),
             hook_effect=int(self.hook_effect),

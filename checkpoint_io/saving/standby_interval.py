@@ -44,6 +44,7 @@ class Status(NamedTuple):
     lacks_memory: 1 if that is because only one buffer fits.
     steps: The wanted interval.
     stall_us: The cost of a standby checkpoint; 0 until it is measured.
+    is_measuring: 1 if that cost, and so `steps`, is provisional.
     local_steps: The interval that the local tier wants, or 0 for none. Only rank 0 reports one.
     local_write: The `WriteState` of `Agreement.written_step`.
     hook_effect: A `HookEffect`.
@@ -57,6 +58,7 @@ class Status(NamedTuple):
     lacks_memory: int = 0
     steps: int = 1
     stall_us: int = 0
+    is_measuring: int = 0
     local_steps: int = 0
     local_write: int = 0
     hook_effect: int = 0

@@ -5,7 +5,7 @@ from enum import StrEnum
 import msgspec
 
 MOST_PROVISIONAL_STEPS = 60
-"""After this many steps of a round, its intervals count as known. Their measurement usually needs far fewer."""
+"""After measuring for this many steps, a round's intervals count as known. That usually needs far fewer."""
 
 
 class ReplicaReach(StrEnum):
@@ -52,7 +52,7 @@ class Protection(msgspec.Struct, frozen=True, omit_defaults=True):
     advice: An adapter's remedy for a failed process that loses a whole interval of the durable tier.
     blocking_features: The features whose kernels wait for other ranks outside NCCL's collectives. No abort releases
         such a kernel, so a rank that survives a fault may be unable to save.
-    is_provisional: The automatic local interval, and that of the standby checkpoints with it, is still being measured.
+    is_provisional: An automatic interval, of a tier or of the standby checkpoints, is still being measured.
     lacks_state: The framework's periodic checkpoints lack a part of the state, so no round resumes from them.
     """
 

@@ -15,12 +15,14 @@ class StandbyOutlook(msgspec.Struct, frozen=True, omit_defaults=True):
     is_measured: False while `auto` is still measuring their cost.
     obstacle: Why there are none, and the setting that helps.
     is_delayed: One that is due has failed or is put off, so the newest one may be older than `steps`.
+    is_provisional: A rank has a first figure for their cost, but is still measuring the rest of it.
     """
 
     steps: int = 0
     is_measured: bool = True
     obstacle: str | None = None
     is_delayed: bool = False
+    is_provisional: bool = False
 
 
 class StandbyCost(msgspec.Struct, frozen=True, tag="standby_cost"):

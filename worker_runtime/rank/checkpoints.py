@@ -260,8 +260,9 @@ class Checkpoints:
     def automatic_intervals(self) -> dict[Tier, int]:
         return self.current.saver.pipeline.schedule.automatic_intervals
 
-    def is_local_interval_provisional(self) -> bool:
-        return self.current.saver.pipeline.schedule.is_local_interval_provisional
+    def are_intervals_provisional(self) -> bool:
+        """Whether any automatic interval, of a tier or of the standby checkpoints, is still being measured."""
+        return self.current.saver.pipeline.schedule.is_provisional or self.standby_outlook().is_provisional
 
     def has_saved(self, step: int) -> bool:
         return step >= 0 and step == self._saved_step

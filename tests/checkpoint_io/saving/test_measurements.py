@@ -69,6 +69,31 @@ def test_the_delay_of_the_next_steps_counts_although_every_step_seemed_free(step
     assert 3.0 * len(training.copied[7:]) / training.now <= 0.0012
 
 
+@pytest.mark.parametrize("delays", [(), (0.5,)])
+def test_the_interval_is_final_once_the_measuring_has_ended(delays):
+    training = Training(waited_s=0.1, delays=delays).run(5)
+    assert training.measurements.is_measuring_delay
+    while training.measurements.is_measuring_delay:
+        training.run(1)
+    assert training.step <= 40
+    assert training.measurements.wanted_steps() == training.run(500).measurements.wanted_steps()
+
+
+def test_a_durable_interval_is_provisional_until_a_checkpoint_has_been_timed():
+    schedule = Schedule(CheckpointSettings("n0", save="s", save_interval="auto"), lambda *_: None)
+    schedule.begin(RoundContext(0, 1, 7, 1))
+    step = 0
+    while not schedule.tiers(step):
+        step += 1
+        schedule.reach(step)
+    assert schedule.is_provisional
+    schedule.called(SaveId(step, 7, 1), [Tier.DURABLE], CopyKind.DURABLE, 0.0)
+    schedule.measurements.note_wait(0.1)
+    schedule.settled(SaveId(step, 7, 1), Tier.DURABLE, written=True)
+    schedule.reach(step + 1)
+    assert not schedule.is_provisional
+
+
 def test_copies_that_are_free_pause_only_once():
     training = Training().run(200)
     assert training.copied == [1, 2, 3, 4, 5, *range(5 + QUIET_STEPS, 201)]

@@ -115,6 +115,14 @@ DEFAULT = {"standby_interval": "auto", "save_interval": 500}
 GIVEN = {"context": {"standby_is_given": True}}
 
 
+def test_the_interval_is_provisional_while_any_rank_measures_it(make_rank):
+    rank = make_rank(**DEFAULT)
+    rank.train(1)
+    for step, is_measuring in ((2, True), (3, False)):
+        rank.vote(step, is_measuring=is_measuring)
+        assert rank.saver.standbys.outlook.is_provisional == is_measuring
+
+
 @pytest.mark.parametrize(
     ("options", "is_kept"),
     [
@@ -234,7 +242,7 @@ def test_a_fault_starts_the_writes_to_both_tiers(rank, tmp_path, from_step, expe
     rank.shards.write(from_step=from_step)
     assert rank.written() == expected
     assert {each.save.step for each in rank.forwarded} == expected.keys()
-    assert len(list(tmp_path.glob("save/iter_*"))) == len(expected)
+    assert len(list(tmp_path.glob("save/saving_*"))) == len(expected)
 
 
 def test_a_tensor_that_another_node_has_too_is_written_once(make_rank, monkeypatch, tmp_path):

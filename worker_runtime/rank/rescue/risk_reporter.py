@@ -69,6 +69,7 @@ class RiskReporter:
         self._has_updates = False
         self._is_measured = False
         self._steps = 0
+        self._measuring_steps = 0
         self._provisional_until = 0
         """The value of `_steps` from which the reported intervals are no longer provisional."""
         self._stride = 1
@@ -190,7 +191,8 @@ class RiskReporter:
                 self._stride = max(self._stride, step - latest_step)
         self._latest = step, now
         self._steps += 1
-        if self._steps < MOST_PROVISIONAL_STEPS and self._is_measuring_local_interval():
+        if self._measuring_steps < MOST_PROVISIONAL_STEPS and self._is_measuring_intervals():
+            self._measuring_steps += 1
             self._provisional_until = self._steps + SETTLING_STEPS
         if not self._is_measured and self._has_seen_enough():
             self._is_measured = True
@@ -198,11 +200,8 @@ class RiskReporter:
         elif self._rank == 0:
             self._report_growth()
 
-    def _is_measuring_local_interval(self) -> bool:
-        checkpoints = self._checkpoints
-        if self._rank != 0 or not checkpoints.is_in_use:
-            return False
-        return Tier.LOCAL in checkpoints.automatic_intervals() and checkpoints.is_local_interval_provisional()
+    def _is_measuring_intervals(self) -> bool:
+        return self._rank == 0 and self._checkpoints.is_in_use and self._checkpoints.are_intervals_provisional()
 
     @property
     def _is_provisional(self) -> bool:

@@ -9,8 +9,8 @@ Rules:
 4. The steps during a write are at risk too. A shorter interval counts only from the tier's next checkpoint on.
    No figure is less than the distance to the newest step that survives that fault (`safety.py`).
 5. Each situation is logged once for the job. The line is repeated if a figure has changed by a large factor.
-6. The first line waits until the automatic intervals are known, because users judge the job by it. A job that ends or
-   stalls before that logs the figures that it has.
+6. The first line and its repeats wait until the automatic intervals are known, because users judge the job by them. A
+   job that ends or stalls before its first line logs the figures that it has.
 
 No decision depends on the result. `lost_work.py` compares it with what a fault has lost.
 """
@@ -138,8 +138,9 @@ def _log_if_new(job: JobState, facts: RoundRisk, risk: Risk) -> None:
         has_caveat=risk.caveat is not None,
     )
     level = "info"
+    is_provisional = _is_provisional(job, facts, risk)
     if situation in job.risk.logged:
-        if not _deserves_repeat(job, risk, facts.step_s):
+        if is_provisional or not _deserves_repeat(job, risk, facts.step_s):
             return
         job.risk.repeats += 1
     elif risk.is_warning:
@@ -148,7 +149,7 @@ def _log_if_new(job: JobState, facts: RoundRisk, risk: Risk) -> None:
     if _has_automatic_interval(job, risk.node):
         text += f"; the automatic interval grows while no fault occurs, so see {job.recommended('status')} later"
     job.risk.held = HeldLine(situation, text, level, risk.process.steps, risk.node.steps)
-    if _awaits_intervals(job, facts, risk):
+    if is_provisional and not job.risk.logged and job.phase not in ENDING:
         if Timer.RISK not in job.timers:
             job.arm(Timer.RISK, HOLD_S + MOST_PROVISIONAL_STEPS * (facts.step_s or 0.0))
         return
@@ -166,12 +167,11 @@ def log_held_line(job: JobState) -> bool:
     return False
 
 
-def _awaits_intervals(job: JobState, facts: RoundRisk, risk: Risk) -> bool:
-    if job.risk.logged or facts.protection is None or not facts.protection.is_provisional:
+def _is_provisional(job: JobState, facts: RoundRisk, risk: Risk) -> bool:
+    """Whether a measurement is under way that may change a figure."""
+    if facts.protection is None or not facts.protection.is_provisional:
         return False
-    if job.phase in ENDING or job.round.transfers.tier_obstacle is not None:
-        return False
-    return not {risk.process.source, risk.node.source}.isdisjoint((Source.STANDBY, Source.LOCAL))
+    return risk.process.source is not Source.RESCUE or _has_automatic_interval(job, risk.node)
 
 
 def _deserves_repeat(job: JobState, risk: Risk, step_s: float | None) -> bool:

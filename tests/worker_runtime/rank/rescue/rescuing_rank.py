@@ -31,6 +31,7 @@ class Rank:
         self.checkpoints = MagicMock()
         self.checkpoints.standby_outlook.return_value = StandbyOutlook()
         self.checkpoints.automatic_intervals.return_value = {}
+        self.checkpoints.are_intervals_provisional.return_value = False
         settings = Settings(rescue=parse(KNOBS["rescue"], rescue))
         enter = Enter(0, 0, 1, 0, 1, "", 0, "job", settings=settings, resume=Mock())
         services = RescueServices(self.sent.append, Mock(), self.warnings.append, self.checkpoints, MagicMock())

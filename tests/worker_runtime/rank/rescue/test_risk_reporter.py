@@ -52,11 +52,10 @@ def test_a_longer_local_interval_is_reported_at_once():
 @pytest.mark.parametrize("known_after", [8, None])
 def test_the_intervals_are_provisional_until_they_are_measured_or_that_takes_too_long(known_after):
     rank = Rank()
-    rank.checkpoints.automatic_intervals.return_value = {Tier.LOCAL: 1}
-    rank.checkpoints.is_local_interval_provisional.return_value = True
+    rank.checkpoints.are_intervals_provisional.return_value = True
     rank.train(known_after or MOST_PROVISIONAL_STEPS)
     assert [report.protection.is_provisional for report in rank.reports] == [True]
-    rank.checkpoints.is_local_interval_provisional.return_value = known_after is None
+    rank.checkpoints.are_intervals_provisional.return_value = known_after is None
     rank.train(SETTLING_STEPS)
     assert [report.protection.is_provisional for report in rank.reports] == [True, False]
 

@@ -109,6 +109,19 @@ def test_the_first_line_waits_for_the_automatic_intervals():
     assert core.logged("at_risk") == [Mentions("up to 4 steps")]
 
 
+def test_a_provisional_interval_that_exceeds_the_durable_one_delays_the_line_too():
+    core = measured(SHARDED, standby_steps=900, is_provisional=True)
+    report_standbys(core, 154, is_provisional=False)
+    assert core.logged("at_risk") == [Mentions("up to 154 steps")]
+
+
+def test_a_later_measurement_repeats_no_line():
+    core = measured(SHARDED, standby_steps=154)
+    report_standbys(core, 7, is_provisional=True)
+    report_standbys(core, 160, is_provisional=False)
+    assert core.logged("at_risk") == [Mentions("up to 154 steps")]
+
+
 @pytest.mark.parametrize("event", [CoreHarness.stop_at_once, CoreHarness.wait])
 def test_a_job_that_ends_or_stalls_before_its_intervals_are_known_has_the_line_too(event):
     core = measured(SHARDED, standby_steps=1, is_provisional=True)
