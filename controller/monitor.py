@@ -25,6 +25,7 @@ from ..protocol.reports.stacks import AgentStacks, RequestStacks
 from .core.job import Job
 from .core.policies.nodes.stragglers import is_severe
 from .core.policies.placement import spares
+from .core.policies.results import skips
 from .core.policies.stops import stop_cause
 from .core.saves.ownership.framework_failures import describe_stall
 from .core.saves.tracking.lead_time import Pace
@@ -353,7 +354,7 @@ class JobMonitor:
             lingering=self._lingering.problem,
             stalled_save=describe_stall(job),
             is_after_training=is_after_training(job),
-            remarks=dict(job.training.remarks),
+            remarks=skips.remarks_after(job, self.step),
         )
 
     def _expects_a_ping(self, at: float) -> bool:

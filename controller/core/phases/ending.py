@@ -8,6 +8,7 @@ from ....protocol.optional.parts import OptionalPart
 from ....protocol.remarks import Topic
 from ..agents import sizing
 from ..policies.diagnosis import learned_limits
+from ..policies.results import skips
 from ..policies.retries import optional_parts
 from ..policies.stops import stop_cause
 from ..saves import last_step, orders, safety
@@ -102,10 +103,11 @@ def finish(job: JobState) -> None:
         else:  # a stop has the same exit code whether or not it has stored its step
             job.training.remarks[Topic.LOST_STEPS] = lost
     has_missed = any(tally.saved_count < tally.tried_count for tally in tallies.values())
-    level = job.level
-    if level == "info" and (job.smallest or has_missed or job.resumes.exactness.warning or job.training.remarks):
-        level = "warning"
     safe_step = safety.safe_step(job, safety.Loss.JOB)
+    remarks = skips.remarks_after(job, safe_step)
+    level = job.level
+    if level == "info" and (job.smallest or has_missed or job.resumes.exactness.warning or remarks):
+        level = "warning"
     if job.stop.request is not None:
         stored = _log_resume_step(job, safe_step)
         operator_stop.answer(job, stored)
@@ -122,7 +124,7 @@ def finish(job: JobState) -> None:
             completes,
             resumes={result: job.resumes.counts[result] for result in ResumeResult},
             exactness=job.resumes.exactness,
-            remarks=dict(job.training.remarks),
+            remarks=remarks,
             root_cause=job.root_cause,
             timeout=job.end_timeout,
         )

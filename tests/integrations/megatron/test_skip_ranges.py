@@ -2,7 +2,10 @@
 
 import pytest
 
-from ...faults.operator_commands import ask
+from perdure.checkpoint_io.format.marks import ABANDONED
+from perdure.checkpoint_io.storage.commits.tracker import read_tracker
+
+from ...faults.operator_commands import ask, perdure, steps_in
 from ...mentions import Mentions
 from ...suites import in_release
 from .held_jobs import holds, save, wait_before
@@ -31,7 +34,25 @@ def test_bridge_skips_the_ranges_in_this_job_and_in_the_next(pretrain, undisturb
     second = run(pretrain, given)
     assert resumed_from(second) == [0, 2, 7]
     assert weights(second) == undisturbed(train=train | {"iterations_to_skip": [3, 4, *range(9, 59)]}, **QUIET)
-    assert lines(second, "ended with code 0") == [Mentions("train.iterations_to_skip=[3,4,$(seq -s, 9 58)]")]
+    assert lines(first, "ended with code 143") == [Mentions("train.iterations_to_skip=[3,4,$(seq -s, 9 58)]")]
+    assert "skips" not in second.log("ended")[0]["text"]
+
+
+@pytest.mark.parametrize("writer", [in_release("perdure"), "megatron"])
+def test_the_next_job_follows_a_rollback_that_needed_no_job(pretrain, undisturbed, writer):
+    train = {"train_iters": 10}
+    checkpoint = WRITERS[writer] | {"save_interval": 2}
+    first = pretrain(options("dp", ["preempt:0:7"], train=train, checkpoint=checkpoint, **QUIET))
+    assert first.wait_end(DEADLINE_S) == 143, first.output()[-6000:]
+    root = first.home / "checkpoints"
+    code, said = perdure(first, "rollback", "2", "--save", root, "--skip", "3-5")
+    assert (code, said, read_tracker(root)) == (0, Mentions("7 (kept), 4, 6"), 2)
+    second = run(pretrain, options("dp", train=train, checkpoint=checkpoint, **QUIET))
+    assert resumed_from(second) == [0, 2]
+    assert weights(second) == undisturbed(train=train | {"iterations_to_skip": [3, 4, 5]}, **QUIET)
+    assert [path.name for path in root.rglob("iter_*") if not path.name[5:].isdigit()] == []
+    assert perdure(second, "checkpoints", "prune", "--abandoned", "--yes", root)[0] == 0
+    assert (steps_in(root), list(root.rglob(ABANDONED))) == ([2, 6, 8, 10], [])
 
 
 @pytest.mark.release

@@ -11,6 +11,7 @@ Rules:
 5. Another experiment that starts over in the same `save` has other batches or weights, so it discards the skips.
 6. The ranges of `perdure rollback --skip` are the user's own decision, so only rule 5 applies to them. A later `--skip`
    replaces what they have after its checkpoint. A rollback without that option keeps them.
+7. Those ranges are a warning only while one lies ahead, because Megatron alone would then train on its batches.
 """
 
 from msgspec.structs import replace
@@ -21,7 +22,7 @@ from .....protocol.faults import Fault
 from .....protocol.host.text import counted, plural
 from .....protocol.log_events.faults import SkipEvent
 from .....protocol.log_events.job import SettingsEvent
-from .....protocol.remarks import Topic
+from .....protocol.remarks import Remarks, Topic
 from .....protocol.skips import Skip, SkipOptions, SkipRange, after, describe, is_inherited, merged, up_to
 from ...state import failed_step
 from ...state.diagnoses import Case, CaseKey, Diagnosis
@@ -42,12 +43,25 @@ def on_options(job: JobState, options: SkipOptions) -> None:
     _discard_other_experiments(job, options)
     _update_remark(job)
     if is_first and Topic.SKIPPED_STEPS in job.training.remarks:
-        _log_remark(job, _skipped_steps(job))
+        _log_remark(job, _skipped_steps(job), options.resumed_step)
 
 
-def _log_remark(job: JobState, steps: list[int]) -> None:
+def remarks_after(job: JobState, step: int) -> Remarks:
+    """Return the job's remarks for a training that continues after `step`, by rule 7. step: -1 if it is unknown"""
+    remarks = dict(job.training.remarks)
+    options = job.script.skip_options
+    if step < 0 and options is not None:
+        step = options.resumed_step
+    is_over = job.completes_training or job.round_function > 0
+    if not _count(job) and (is_over or not after(job.training.skip_ranges(), step)):
+        remarks.pop(Topic.SKIPPED_STEPS, None)
+    return remarks
+
+
+def _log_remark(job: JobState, steps: list[int], after_step: int) -> None:
     ranges = [[each.first, each.last] for each in _ranges(job)]
-    job.log(SkipEvent(job.training.remarks[Topic.SKIPPED_STEPS], level="warning", steps=steps, ranges=ranges))
+    level = "warning" if Topic.SKIPPED_STEPS in remarks_after(job, after_step) else "info"
+    job.log(SkipEvent(job.training.remarks[Topic.SKIPPED_STEPS], level=level, steps=steps, ranges=ranges))
 
 
 def _discard_other_experiments(job: JobState, options: SkipOptions) -> None:
@@ -203,7 +217,7 @@ def announce_ranges(job: JobState, request: OperatorRequest) -> str:
     """Log the ranges of a rollback that takes effect. Return a suffix for its answer, with all that lie ahead."""
     _update_remark(job)
     if request.skip_ranges and Topic.SKIPPED_STEPS in job.training.remarks:
-        _log_remark(job, [])
+        _log_remark(job, [], request.step)
     ahead = after(_ranges(job), request.step)
     return f"; the training skips {describe(ahead)}" if ahead else ""
 

@@ -3,14 +3,18 @@
 import pytest
 from msgspec.structs import replace
 
+from perdure.controller.core.policies.results import skips
+from perdure.controller.core.state.commands import Log
 from perdure.protocol.faults import FaultKind
 from perdure.protocol.reports.checked_step import Rejection
-from perdure.protocol.skips import Experiment, Skip, SkipOptions
+from perdure.protocol.skips import Experiment, Skip, SkipOptions, SkipRange
+from perdure.protocol.training import TrainingRecord
 
 from .....mentions import Mentions
 from ...agents.rejections import STEP, TWO, check, job, reject
 from ...agents.test_results import SAVING
-from ...harness_with_saves import SavingHarness
+from ...harness_with_operator import OperatedHarness
+from ...harness_with_saves import SavingHarness, leave
 
 BRIDGE = SkipOptions(resumed_step=0, last_step=100, own=(2,), is_bridge=True, has_tracker=False)
 
@@ -66,6 +70,27 @@ def test_only_another_experiment_that_starts_over_discards_the_skips(experiment,
     core.do(replace(BRIDGE, experiment=experiment, is_new_start=is_new_start))
     assert [skip.step for skip in core.state.training.skips] == [STEP] * is_kept
     assert ("skipped_steps" in core.state.training.remarks) == is_kept
+
+
+@pytest.mark.parametrize(("resumed", "saved", "is_ahead"), [(10, 14, True), (10, 15, False), (20, 21, False)])
+def test_a_range_is_a_warning_only_while_it_lies_ahead(resumed, saved, is_ahead):
+    core = OperatedHarness(TrainingRecord(77, "/old", skip_ranges=(SkipRange(12, 15),))).open()
+    core.do(replace(BRIDGE, resumed_step=resumed))
+    levels = [each.level for each in core.commands if isinstance(each, Log) and each.event == "skip"]
+    assert levels == ["warning" if resumed < 15 else "info"]
+    assert bool(skips.remarks_after(core.state, -1)) == (resumed < 15)
+    assert bool(skips.remarks_after(core.state, saved)) == is_ahead
+    core.published(saved)
+    core.stop()
+    core.returns(*core.assigned, left=True)
+    leave(core)
+    assert ("skipped_steps" in core.finished.remarks) == is_ahead
+
+
+def test_a_bad_batch_stays_a_warning():
+    core = megatron()
+    reject_on_two_devices(core)
+    assert "skipped_steps" in skips.remarks_after(core.state, 99)
 
 
 def test_another_trainer_gets_a_warning():
