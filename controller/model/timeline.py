@@ -6,7 +6,7 @@ records are missing and however the clocks of two controllers disagree.
 The first run of a step is productive, and each further run is recomputed. The steps come from the trainer's own pings,
 so this also holds for a trainer that keeps its own checkpoints. A ping marks the end of a step, so training starts one
 usual ping interval before a round's first ping. Between two samples, steps are taken to be equally long. Steps that a
-rollback has abandoned count as recomputed, and those of the new branch as productive.
+rollback has abandoned are a part of their own, and those of the new branch are productive.
 
 An incident costs the time until training is back at its step. If another incident occurs before that, the later one is
 charged until training is back at *its* step, and then the earlier one again. So no second counts twice.
@@ -38,8 +38,6 @@ _SILENT = frozenset(
     )
 )  # fmt: skip
 """The faults that are detected only some time after they have stopped the training."""
-
-_IN_A_JOB = {TrainingPart.ABANDONED: Part.RECOMPUTED, TrainingPart.BETWEEN_JOBS: Part.WAITING}
 
 REPORT_DELAY_S = 3.0
 """The age that the latest known ping of a healthy job can have, beyond the time between two pings."""
@@ -117,7 +115,7 @@ class Timeline:
             left -= taken
             if self._ledger is not None:
                 self._ledger.spend(began, until, other, taken * self._ranks)
-        in_job = _IN_A_JOB[part] if isinstance(part, TrainingPart) else part
+        in_job = Part.WAITING if isinstance(part, TrainingPart) else part
         self._seconds[in_job] += left
         self._cursor = until
         if self._ledger is None:
@@ -253,7 +251,7 @@ class Timeline:
         last_kept = self._abandoned.last_kept(round)
         self._book(time_of(highest), Part.RECOMPUTED, shares)
         self._book(time_of(last_kept), Part.PRODUCTIVE, shares)
-        self._book(new.at, TrainingPart.ABANDONED, shares)
+        self._book(new.at, Part.ABANDONED, shares)
         self._gain(time_of(highest), time_of(last_kept), min(new.step, last_kept) - max(old.step, highest))
 
     def _walk_after_last_ping(self, last: ProgressSample, round: RoundHistory, end: float) -> float:
@@ -271,7 +269,7 @@ class Timeline:
         if is_stalled:
             self._book(began, Part.UNKNOWN)
         elif last.step >= self._abandoned.last_kept(round):
-            self._book(began, TrainingPart.ABANDONED)
+            self._book(began, Part.ABANDONED)
         else:
             self._book(began, Part.RECOMPUTED if self._open else Part.PRODUCTIVE)
         return began

@@ -43,6 +43,7 @@ class Part(str, Enum):
 
     PRODUCTIVE = "productive"
     RECOMPUTED = "recomputed"
+    ABANDONED = "abandoned"
     DETECTION = "detection"
     RESTART = "restart"
     SETUP = "setup"
@@ -55,9 +56,8 @@ class Part(str, Enum):
 class TrainingPart(str, Enum):
     """What the account of a training tells apart in addition. The values are JSON keys."""
 
-    ABANDONED = "abandoned"
-    """A job's own goodput counts these steps as recomputed."""
     BETWEEN_JOBS = "between_jobs"
+    """A job's own goodput counts the time between its attempts as waiting."""
 
 
 AnyPart = Part | TrainingPart
@@ -65,7 +65,7 @@ AnyPart = Part | TrainingPart
 PART_LABELS: dict[AnyPart, str] = {
     Part.PRODUCTIVE: "productive training",
     Part.RECOMPUTED: "recomputed steps",
-    TrainingPart.ABANDONED: "rolled-back steps",
+    Part.ABANDONED: "rolled-back steps",
     Part.DETECTION: "detection",
     Part.RESTART: "restart",
     Part.SETUP: "setup and restore",

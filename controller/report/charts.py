@@ -35,7 +35,7 @@ HEAT_LEVELS = (0.9, 1.1, 1.25, 1.5, 2.0, 3.0)
 
 _DAY_S = 86_400
 _TICKS_S = (1, 2, 5, 10, 15, 30, 60, 120, 300, 600, 900, 1800, 3600, 7200, 10_800, 21_600, 43_200, _DAY_S)
-_TRAINING = (Part.PRODUCTIVE, Part.RECOMPUTED, Part.UNKNOWN)
+_TRAINING = (Part.PRODUCTIVE, Part.RECOMPUTED, Part.ABANDONED, Part.UNKNOWN)
 
 Label = tuple[float, str]
 """A position on an axis, and its text."""

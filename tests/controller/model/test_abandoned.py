@@ -57,10 +57,11 @@ class Branches:
         return build_model(self.attempts, self.at)
 
     def shown(self):
-        """Return the newest checkpoints, and the productive and the recomputed seconds."""
+        """Return the newest checkpoints, the productive seconds, and those of the steps that were run in vain."""
         model = self.model()
         newest = {tier: each.step for tier, each in model.newest_checkpoints.items()}
-        return newest, *(round(model.goodput.seconds[part], 3) for part in (Part.PRODUCTIVE, Part.RECOMPUTED))
+        seconds = model.goodput.seconds
+        return newest, round(seconds[Part.PRODUCTIVE], 3), round(seconds[Part.RECOMPUTED] + seconds[Part.ABANDONED], 3)
 
 
 @pytest.fixture
@@ -96,7 +97,7 @@ def test_the_restart_of_a_rollback_counts_as_a_restart(job):
     assert job.model().goodput.seconds[Part.UNKNOWN] == 0
     job.train(20, 23)
     seconds = {part: round(each, 3) for part, each in job.model().goodput.seconds.items() if each}
-    assert seconds == {Part.PRODUCTIVE: 23, Part.RECOMPUTED: 35 + 8, Part.RESTART: 15}
+    assert seconds == {Part.PRODUCTIVE: 23, Part.ABANDONED: 35 + 8, Part.RESTART: 15}
 
 
 def test_a_second_rollback_within_the_new_branch(job):
