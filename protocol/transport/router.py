@@ -154,8 +154,11 @@ class AuthenticatedRouter(MonitoredSocket[ControllerEvent]):
         reached = host or self._advertise or host_address()
         self.address = tcp_address(self._advertise or (self._host if host else reached), port)
         if is_loopback(reached) and reached not in (self._host, self._advertise):
-            why = f"{self._host!r} resolves to {reached} on this host"
-            fix = "pass a reachable address with --host or --advertise"
+            why = "this host has no network interface but loopback"
+            fix = "if the job has other nodes, connect this host or container to their network"
+            if host:  # only a user of `perdure controller` can give a name
+                why = f"{self._host!r} resolves to {reached} on this host"
+                fix = "pass a reachable address with --host or --advertise"
             self._log("warning", f"other machines cannot reach this address: {why}; {fix}")
 
     @asynccontextmanager

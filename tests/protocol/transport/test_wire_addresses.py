@@ -168,6 +168,7 @@ def test_a_controller_reachable_only_on_loopback_logs_a_warning(
         )
         async with controller.listening():
             assert ["other machines cannot reach" in text for text in logged] == [True] * warned
+            assert any("--" in text for text in logged) == (host == "head-node"), "perdure run has no --host"
 
     run(test)
 
