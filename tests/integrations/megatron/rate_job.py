@@ -4,6 +4,7 @@ The embeddings have twice that rate, and so a group that differs from another on
 
 lowers: a step and a rate, which the script gives its running optimizer after that step.
 recipe: train in FP8, as fp8_job.py does.
+Further arguments are Hydra's overrides.
 """
 
 import json
@@ -19,6 +20,7 @@ from perdure.tests.integrations.megatron import tiny_bridge
 import torch
 from megatron.bridge.training.callbacks import Callback
 from megatron.bridge.training.config import OptimizerConfigOverrideProvider
+from megatron.bridge.training.utils.omegaconf_utils import process_config_with_overrides
 from megatron.core.optimizer import ParamKey
 
 
@@ -50,6 +52,8 @@ class Rates(Callback):
 def configuration(blocks, original=tiny_bridge.configuration):
     config = original(blocks)
     config.optimizer.lr = float(Path("rate.txt").read_text())
+    if sys.argv[2:]:
+        process_config_with_overrides(config, cli_overrides=sys.argv[2:])
     config.optimizer_config_override_provider = FasterEmbeddings()
     return config
 

@@ -180,7 +180,7 @@ def test_a_job_returns_from_a_reload_with_a_refused_pipeline_and_can_still_roll_
     reload = begin(job, "reload")
     job.wait_log("stop_step", deadline_s=DEADLINE_S)
     release(job, 5)
-    outcome(reload)
+    outcome(reload, code=1)
     wait_before(job, 7)
     assert lines(job, "the reload has failed")
     save(job, 7, 2, action="rollback")

@@ -221,19 +221,24 @@ def test_a_recipe_refuses_other_options_and_continues_with_a_lower_rate(pretrain
 
 @in_bridge_group
 @pytest.mark.release
-def test_a_job_returns_from_a_reload_whose_rate_is_refused(pretrain, tmp_path):
+def test_a_job_returns_from_a_refused_rate_and_keeps_an_appended_one(pretrain, tmp_path):
+    def reload(step, *arguments, code):
+        wait_before(job, step)
+        earlier = len(job.log("stop_step"))
+        command = begin(job, "reload", "--", *arguments)
+        job.wait_for(lambda: len(job.log("stop_step")) > earlier, "the order", DEADLINE_S)
+        release(job, step)
+        return outcome(command, code)
+
     set_rate(tmp_path / "home", HIGH)
-    given = options(faults=holds(3), train={"train_iters": 6}, scheduler={"override_opt_param_scheduler": False})
+    faults = [*holds(3, 5), "barrier:8", "kill:1:8"]
+    given = options(faults=faults, train={"train_iters": 9}, scheduler={"override_opt_param_scheduler": False})
     job = pretrain(given, script="rate_job.py")
-    wait_before(job, 3)
-    set_rate(job.home, LOW)
-    reload = begin(job, "reload")
-    job.wait_log("stop_step", deadline_s=DEADLINE_S)
-    release(job, 3)
-    outcome(reload)
+    assert reload(3, f"optimizer.lr={LOW / 2}", code=1) == Mentions("trains on", "optimizer.lr")
+    answer = reload(5, f"optimizer.lr={LOW}", "scheduler.override_opt_param_scheduler=true", code=0)
+    assert answer == Mentions(f"arguments optimizer.lr={LOW}")
     ended(job)
-    assert "the reload has failed" in job.output()
-    assert rates(job) == [(step, HIGH) for step in range(1, 7)]
+    assert dict(rates(job)) == {step: HIGH if step <= 5 else LOW for step in range(1, 10)}
 
 
 @in_bridge_group
