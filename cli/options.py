@@ -53,6 +53,8 @@ class Parser(argparse.ArgumentParser):
         """The command's actions, of which the first may be left out before a directory or a job."""
         self.is_target: Callable[[str], bool] = lambda word: False
         """Whether a word that resembles an action names an existing directory or job."""
+        self.takes_arguments = False
+        """Whether the words after `--` go to `arguments`. argparse would give the first to an optional positional."""
         self.short_help = short_help
         if short_help is not None:
             text = "List all options and settings."
@@ -72,6 +74,10 @@ class Parser(argparse.ArgumentParser):
         return f"{head.format_help()}\nexamples:\n{self.short_help.examples}\n{options.format_help()}"
 
     def parse_known_args(self, args: Any = None, namespace: Any = None) -> Any:  # pyright: ignore[reportIncompatibleMethodOverride]
+        if self.takes_arguments:
+            end = args.index("--") if "--" in args else len(args)
+            self.set_defaults(arguments=args[end + 1 :])
+            args = args[:end]
         if self.actions and args and self._omits_action(args[0]):
             args = [self.actions[0], *args]
         return super().parse_known_args(self._expanded(list(args)) if self.abbreviated else args, namespace)

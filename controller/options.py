@@ -37,6 +37,8 @@ class ControllerOptions:
     """The timeouts that earlier runs have learned."""
     changed: Mapping[str, ChangedSetting] = field(default_factory=dict[str, ChangedSetting])
     """The settings that operators have changed in earlier attempts."""
+    ignores_edits: bool = False
+    """See `Opened.ignores_edits`."""
     node: str = ""
     """The node name of this machine, as its agent reports it."""
     renew_lease: Callable[[], bool] = lambda: False

@@ -415,6 +415,7 @@ class Controller:
             node=options.node,
             quoted_run_dir=self._directory.quoted,
             changed=dict(options.changed),
+            ignores_edits=options.ignores_edits,
             is_in_slurm="SLURM_JOB_ID" in os.environ,
             is_requeued=os.environ.get("SLURM_RESTART_COUNT", "0") != "0",
             user=host_user(),

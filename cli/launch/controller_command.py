@@ -39,9 +39,10 @@ from ...protocol.exit_codes import ExitCode
 from ...protocol.host.directory_trial import TRIAL_S, let_trials_finish, within
 from ...protocol.host.interfaces import NoSuchInterface, address_of_interface
 from ...protocol.host.limited_reads import FileTooLarge, read_limited
-from ...protocol.log_events.job import LimitsEvent, SettingEvent, SettingsEvent
+from ...protocol.log_events.job import LimitsEvent
 from ...protocol.log_events.processes import FailoverControllerEvent, LeaseEvent, ReplacedEvent
 from ...protocol.names import AgentName, are_random_ids
+from ...protocol.run_files import settings_files
 from ...protocol.run_files.changed_settings import read_changed
 from ...protocol.run_files.endpoint import Endpoint, EndpointError
 from ...protocol.run_files.keys import JobKeys, KeysError, create_keys, keys_from_environment
@@ -52,7 +53,7 @@ from ...protocol.transport.wire import WireError, own_address, split_address
 from ...worker_runtime.agent.checkpoint_watch import look_for_checkpoints
 from .. import configuration, early_signals
 from ..printing import print_note
-from . import joining, other_leader
+from . import controller_settings, joining, kept_launch, other_leader
 from .bad_nodes import bad_nodes, write_bad_nodes
 from .cluster_defaults import is_only_slurm_node, with_replacement_timeout
 from .launcher import add_job_arguments, array_element, find_job, find_node, find_run_dir
@@ -116,8 +117,11 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--of-agent", action="store_true", help=argparse.SUPPRESS)  # an agent runs this command
     parser.add_argument("--of-step", nargs=2, help=argparse.SUPPRESS)  # the arguments of StepController
     parser.add_argument("--of-launch", nargs=2, help=argparse.SUPPRESS)  # `Launch.slots` and `Launch.arguments`
+    parser.add_argument("--of-command", default="", help=argparse.SUPPRESS)  # `SettingsFiles.command`
+    parser.add_argument("--ft-file", type=settings_files.decode_yaml_file, help=argparse.SUPPRESS)
     parser.add_argument("--master-host", default="", help=argparse.SUPPRESS)  # the agent's `Joining.master_host`
     parser.add_argument("--abandoned-attempt", type=int, default=0, help=argparse.SUPPRESS)  # see Sibling
+    parser.set_defaults(kept_files=None)
     configuration.add_arguments(parser)
 
 
@@ -128,17 +132,17 @@ def main(args: argparse.Namespace) -> int:
     if args.failover:
         return _take_over(args)
     try:
-        chosen = configuration.load(args, os.environ, Path.cwd())
         job = find_job(os.environ, args.job)
         replaced_in = int(os.environ.pop(REPLACED_IN, "0"))
         is_running = bool(replaced_in or os.environ.get(RESTARTED))
         requested = find_run_dir(os.environ, args.run_dir, job)
         path = _follow_agents(args, requested)
-        outage_s = chosen.settings.forming_timeout
-        if is_running:
-            outage_s = chosen.settings.controller_timeout
+        outage_s = kept_launch.outage_s(args, os.environ, "controller_timeout" if is_running else "forming_timeout")
         with _report_if_frozen(path):
             directory = RunDirectory.open(path, outage_s=outage_s)
+            find_copies = functools.partial(controller_settings.find_copies, args, directory, is_running=is_running)
+            args.kept_files = despite_outages(find_copies, path, outage_s)
+        chosen = configuration.load(args, os.environ, Path.cwd())
         if not directory.is_unfinished:
             _check_new_attempt(args, chosen, directory)
         lease = _get_lease(args, directory, job, chosen.settings, replaced_in, is_running=is_running)
@@ -180,7 +184,7 @@ def _check_new_attempt(args: argparse.Namespace, chosen: configuration.Configura
     # Agents test the checkpoint directories themselves, because the controller's host may not mount them.
     own = (SAVE, LOCAL)
     # The job may have left a full disk. And the test would create a `save` for which a requeued job must wait.
-    if SAVE in read_changed(directory.path) or committed_home(directory) == chosen.settings.save:
+    if SAVE in read_changed(directory.path) or committed_home(directory.path) == chosen.settings.save:
         own = (LOCAL,)
     configuration.try_directories(chosen, ("ft_state_dir", *(own if args.agents == 1 else ())))
     check_webhook(chosen.settings, os.environ)
@@ -382,7 +386,7 @@ def _lead(
     """Lead the job until it ends or a newer controller takes over, and return the exit code.
 
     Args:
-        chosen: None to keep the settings from the journal.
+        chosen: The settings with which an attempt begins. None for a failover controller, which never begins one.
         is_running: The attempt's agents are known to be alive.
     """
     run = functools.partial(_run_controller, args, chosen, job, directory, lease, early_signals.hold(), is_running)
@@ -428,27 +432,31 @@ def _run_controller(
     logbook = Logbook(directory.path, job, socket.gethostname(), sys.stderr)
     try:
         if chosen is not None:
-            _log_settings(chosen, logbook)
             listen_address(args, chosen.settings, os.environ)  # so that a wrong interface leaves no unfinished attempt
         changed = {} if chosen is None or is_running else read_changed(directory.path)
         if lease.taken_from is not None:
             logbook.line(LeaseEvent(f"disregarding the lock of {lease.taken_from}, because its heartbeat has stopped"))
         keys = _job_keys(args, directory)
         memory = ReplayedJob(directory, job, attempt, logbook, is_successor=is_running)
-        if chosen is None:
-            known = memory.job.state
-            chosen = configuration.Configuration(known.settings, dict(known.sources))
-            text = f"the job had lost its controller: the agent on {find_node(os.environ)} has started this one"
-            logbook.line(FailoverControllerEvent(text, level="warning"))
-            if "SLURM_STEP_ID" in os.environ:
-                text = (
-                    "if srun was lost too, that agent will cancel the Slurm job when training ends, to free the nodes"
-                )
-                logbook.line(FailoverControllerEvent(text))
+        is_first = not memory.job.state.incarnation
+        past = AttemptCarryover()
+        if chosen is not None and is_first:
+            controller_settings.log_settings(chosen, logbook)
+            past = past_of(directory, logbook)
+            if controller_settings.is_other_training(directory, chosen):
+                past = replace(past, edition=None)
+            changed = controller_settings.store(args, chosen, changed, memory)
+        else:
+            given = () if chosen is None else replace(chosen, settings=_job_settings(args, chosen)).given
+            chosen = controller_settings.of_journal(memory.job.state, given, logbook)
+            _protect(memory, directory.path / settings_files.NAME, 0o600)
+        ignores_edits = False
+        if args.kept_files is not None or not is_first:
+            ignores_edits = controller_settings.log_ignored_edits(directory, logbook)
+        if args.failover:
+            _log_failover(logbook)
         host, advertised = _addresses(args, chosen.settings, directory, attempt)
         where = (host, args.port, advertised, args.owner)
-        is_first = not memory.job.state.incarnation
-        past = past_of(directory, logbook) if is_first else AttemptCarryover()
         file = None
         if chosen.settings.calc_ft_timeouts:
             state_dir = Path(chosen.settings.ft_state_dir or directory.path)
@@ -467,15 +475,15 @@ def _run_controller(
             past=past,
             limits=file.read() if file is not None and is_first else (),
             changed=changed,
+            ignores_edits=ignores_edits,
             node=find_node(os.environ),
             renew_lease=lease.renew,
             identity=job_identity(directory, job, failover=args.failover, series=series, element=element),
             check_allocation=functools.partial(check_no_kill, os.environ),
             check_requeue=functools.partial(check_requeue, os.environ),
         )
-        for path, mode in ((directory.keys, 0o600), (directory.identity, 0o644)):
-            with suppress(FileNotFoundError, FileTooLarge):
-                memory.journal.keep(path.name, read_limited(path), mode, is_written=True)
+        _protect(memory, directory.keys, 0o600)
+        _protect(memory, directory.identity, 0o644)
         gc.set_threshold(COLLECT_AFTER)
         try:
             code = trio.run(Controller(options, directory, keys, memory, logbook).run)
@@ -496,6 +504,20 @@ def _run_controller(
     if ("SLURM_JOB_ID" in os.environ or bad_nodes(state)) and (why := write_bad_nodes(directory.path, state)):
         print_note("controller", f"a requeue may not avoid bad nodes: {why}")
     return code
+
+
+def _protect(memory: ReplayedJob, path: Path, mode: int) -> None:
+    """Let the controller restore an existing file of the run directory if that is purged."""
+    with suppress(FileNotFoundError, FileTooLarge):
+        memory.journal.keep(path.name, read_limited(path), mode, is_written=True)
+
+
+def _log_failover(logbook: Logbook) -> None:
+    text = f"the job had lost its controller: the agent on {find_node(os.environ)} has started this one"
+    logbook.line(FailoverControllerEvent(text, level="warning"))
+    if "SLURM_STEP_ID" in os.environ:
+        text = "if srun was lost too, that agent will cancel the Slurm job when training ends, to free the nodes"
+        logbook.line(FailoverControllerEvent(text))
 
 
 def _note_lost_agents(directory: RunDirectory, state: JobState) -> None:
@@ -559,20 +581,6 @@ def _former_address(directory: RunDirectory, attempt: int, host: str) -> str:
             former, _ = split_address(endpoint.address)
             return own_address(former)
     return ""
-
-
-def _log_settings(chosen: configuration.Configuration, logbook: Logbook) -> None:
-    for line in chosen.lines:
-        logbook.line(SettingEvent(line, level="debug"))
-    for line in chosen.warnings:
-        logbook.line(SettingsEvent(line, level="warning"))
-    if chosen.changed:
-        changed = ", ".join(f"{name}={value} ({chosen.source_of(name)})" for name, value in chosen.changed.items())
-        # The user knows the command line, but may not know of a file or an environment variable.
-        are_typed = all(chosen.source_of(name).startswith("-") for name in chosen.changed)
-        logbook.line(
-            SettingsEvent(f"settings that differ from the defaults: {changed}", brief="" if are_typed else None)
-        )
 
 
 def retries_of(settings: Settings, sources: Mapping[str, str], environ: Mapping[str, str]) -> Settings:

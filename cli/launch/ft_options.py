@@ -14,7 +14,11 @@ from pathlib import Path
 from typing import Any, cast
 
 from ...protocol.config.documents import SAVE_AS_UTF8
+from ...protocol.config.knobs import Value
+from ...protocol.config.rules import ConfigurationError
+from ...protocol.config.values import PathContext
 from ...protocol.host.text import counted
+from ...protocol.run_files.settings_files import SettingsFiles, YamlFile
 from ...protocol.settings import LEAVE_SHARE, Settings
 from .. import configuration
 from .peer_options import PeerOption, ignoring, integer, refusal, seconds, set_setting
@@ -163,22 +167,52 @@ Fields = dict[str, tuple[object, str]]
 
 
 def _read_file(args: argparse.Namespace, fields: Fields) -> Iterator[str]:
-    """Add the values of the YAML file that `fields` lacks, and yield a line for each key that is ignored."""
-    if args.config and args.config.lower().endswith((".yaml", ".yml")) and not args.ft_cfg_path:
-        args.ft_cfg_path = args.config
-        args.config = None
+    """Set `args.ft_file`, add its values that `fields` lacks, and yield a line for each key that is ignored."""
+    args.ft_file = None
     if not (path := args.ft_cfg_path):
         return
-    section = None if args.ft_ignore_missing_cfg and not os.path.lexists(path) else read_section(Path(path))
-    if not section:
-        yield ignoring(path, "there is no such file, or it has no fault_tolerance section")
-        return
-    for name, value in section.items():
-        if name in FIELDS:
-            fields.setdefault(name, (value, f"{path}: {name}"))
-        elif value is not None:
-            why = IGNORED_KEYS.get(name, "perdure has no such setting in that file")
-            yield ignoring(f"{name!r:.80} in {path}", why)
+    kept: SettingsFiles | None = getattr(args, "kept_files", None)
+    if kept is not None and kept.yaml is not None and kept.yaml.path == os.path.abspath(path):
+        file = kept.yaml
+    else:
+        section = None if args.ft_ignore_missing_cfg and not os.path.lexists(path) else read_section(Path(path))
+        if not section:
+            yield ignoring(path, "there is no such file, or it has no fault_tolerance section")
+        for name, value in (section or {}).items():
+            if name not in FIELDS and value is not None:
+                why = IGNORED_KEYS.get(name, "perdure has no such setting in that file")
+                yield ignoring(f"{name!r:.80} in {path}", why)
+        file = yaml_file(Path(path), section or {})
+    args.ft_file = file
+    for name, value in file.fields.items():
+        fields.setdefault(name, (value, f"{path}: {name}"))
+
+
+def yaml_file(path: Path, section: Mapping[str, object]) -> YamlFile:
+    """Return what a job keeps of the file's section. Raises UnreadableConfiguration if a value is too long."""
+
+    def text_of(value: object) -> str | None:
+        return None if _is_none(value) else str(value)
+
+    fields: dict[str, str | dict[str, str | None] | None] = {}
+    for name in filter(section.__contains__, FIELDS):
+        value = section[name]
+        if isinstance(value, dict):
+            fields[name] = {str(key): text_of(limit) for key, limit in cast("dict[object, object]", value).items()}
+        else:
+            fields[name] = text_of(value)
+    configuration.check_size(str(path), fields)
+    return YamlFile(os.path.abspath(path), fields)
+
+
+def values_in(file: YamlFile) -> dict[str, Value]:
+    """Return the file's timeouts as settings, and its other fields as text. Raises ConfigurationError."""
+    timeouts = {name: text for name in TIMEOUTS if name in file.fields and (text := _timeout(name, file.fields[name]))}
+    builder = configuration.ConfigurationBuilder()
+    builder.add(configuration.file_source(file.path), timeouts, PathContext())
+    if builder.wrong:
+        raise ConfigurationError(builder.wrong)
+    return {name: str(value) for name, value in file.fields.items() if name not in TIMEOUTS} | builder.values
 
 
 def _apply_timeouts(args: argparse.Namespace, environ: Mapping[str, str], fields: Fields) -> None:

@@ -8,6 +8,7 @@ import socket
 import stat
 import sys
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
 from ...protocol.arguments import arguments_of, digest_of
@@ -17,6 +18,7 @@ from ...protocol.frameworks import framework_of
 from ...protocol.host.files import OUTAGE
 from ...protocol.host.lookup import refresh_lookup
 from ...protocol.run_files.keys import KeysError, keys_from_environment
+from ...protocol.run_files.settings_files import encode_files
 from ...worker_runtime.agent import requirements
 from ...worker_runtime.agent.options import FORWARDED, AgentOptions
 from ...worker_runtime.agent.service import run_agent
@@ -28,7 +30,7 @@ from . import cluster_defaults, framework_option, front_ends, joining, kept_laun
 from .active_python import advice_for_failed_import
 from .container_prefix import LOST, check_requeue_command, has_lost_variables
 from .container_runs import check_run_dir
-from .launch_registry import sibling_name
+from .launch_registry import sibling_directories, sibling_name
 from .launcher import AgentIdentity, add_job_arguments, find_place, find_run_dir, is_whole_step
 from .peer_options import ignoring
 from .private_runs import describe_move, move_if_exposed
@@ -77,8 +79,6 @@ def main(args: argparse.Namespace) -> int:
         replacement, notes = front_ends.apply(args, os.environ)
         notes += torchrun_options.apply(args, os.environ)
         command = replacement or torchrun_options.command_of(args, os.environ)
-        chosen = configuration.load(args, os.environ, Path.cwd())
-        settings = chosen.settings
         place = find_place(os.environ, args.job, args.agents)
         way = joining.plan(args, os.environ, alone=place.alone)
         is_external = way.is_external or args.external_controller
@@ -86,14 +86,15 @@ def main(args: argparse.Namespace) -> int:
         torchrun_options.check_node_rank(args, alone=place.alone)
         stack = observe(os.environ)
         run_dir = find_run_dir(os.environ, args.run_dir, place.job)
+        run_dirs = sibling_directories(run_dir) if "SLURM_JOB_ID" in os.environ else [run_dir]
+        read_launch = partial(kept_launch.read, args, os.environ, given_command, is_by_address=bool(way.address))
+        own = read_launch(run_dirs)
         gpus = torchrun_options.visible_gpus(os.environ, os.listdir("/dev"))
         launch = nested_launchers.Launch(args.own_words, args.nproc, place.agents, gpus, args.framework)
         nested_launchers.check(command, launch, os.environ)
-        command_digest = kept_launch.digest_of(given_command, settings.save)
-        earlier = kept_launch.find(run_dir, command_digest) if settings.keep_code else None
         obstacle = _obstacle_to_adapter(args, stack)
-        if earlier is not None:
-            rank_command = kept_launch.repeat(earlier, command, os.environ)
+        if own.earlier is not None:
+            rank_command = kept_launch.repeat(own.earlier, command, os.environ)
         else:
             rank_command = framework_option.apply(
                 args.framework, command, os.environ, is_unmodified=args.plain, obstacle=obstacle
@@ -107,7 +108,7 @@ def main(args: argparse.Namespace) -> int:
         wrong = check_environment(os.environ, stack, is_unmodified=is_unmodified)
         wrong += _argument_violations(args.nproc, place, command) + _run_dir_violations(run_dir)
         wrong += _mount_violations(args.require_dir)
-        too_large = size_violations(settings, args.nproc) if place.alone and args.nproc > 0 else []
+        too_large = size_violations(own.chosen.settings, args.nproc) if place.alone and args.nproc > 0 else []
         if args.require_dir and "SLURM_JOB_ID" not in os.environ:  # the generated script's settings are lost too
             wrong.append(LOST)
         elif not has_lost_variables(os.environ):
@@ -132,26 +133,26 @@ def main(args: argparse.Namespace) -> int:
         run_dir = moved
     notes += check_run_dir(run_dir, place, os.environ, is_by_address=way.address is not None)
     order = place.order if args.node_rank is None else args.node_rank
-    if not args.require_dir:
-        notes += check_requeue_command(os.environ)
-    elif "PERDURE_RUN_DIR" not in os.environ:
-        notes.append("the batch script's settings have not reached this task: pass on all variables PERDURE_*")
-    member = join_allocation(args, os.environ, place, settings, run_dir, way)
-    if os.environ.get("SLURM_STEP_NUM_NODES", "1") != "1" and not args.require_dir and not shutil.which("scancel"):
-        notes.append(
-            "scancel is not in PATH: if the batch script's node is lost, cancel the job when training has ended"
-        )
+    notes += _slurm_notes(is_generated=bool(args.require_dir))
+    member = join_allocation(args, os.environ, place, own.chosen.settings, run_dir, way)
     if member is not None and member.index:
         run_dir = member.registry.directory_of(member.index)
         # Nodes that join by address may each have a table of their own, but must agree on the ID.
         place = replace(place, job=place.job if way.address else sibling_name(place.job, member.index))
         notes.append(f"the allocation has several jobs; this one is {place.job}, with the run directory {run_dir}")
-    for note in dict.fromkeys(notes) if order == 0 or place.alone else ():
+    if member is not None and (member.index or len(run_dirs) > 1):
+        own = read_launch([run_dir])
+    for note in dict.fromkeys((*notes, *own.notes)) if order == 0 or place.alone else ():
         print_note("run", note)
     leads_step = member is not None and member.may_lead
     is_external = is_external or (member is not None and member.sibling.is_external and place.alone)
     leads = not is_external and (place.alone or leads_step or torchrun_options.leads(args))
-    controller = (*_controller_command(place, run_dir, chosen, args, member), *way.controller_options())
+    if own.error is not None:
+        if leads:
+            raise own.error
+        print_note("run", f"this node continues the job without its settings files: {own.error}")
+    controller = (*_controller_command(place, run_dir, own.chosen, own.args, member), *way.controller_options())
+    controller += "--of-command", kept_launch.digest_of(given_command, None)
     controller += "--of-launch", str(args.nproc), digest_of(arguments_of(command))
     options = AgentOptions(
         job=place.job,
@@ -169,8 +170,8 @@ def main(args: argparse.Namespace) -> int:
         is_unmodified=is_unmodified,
         is_framework_detected=is_framework_detected,
         may_attach=not args.plain and obstacle is None and not framework_of(command),
-        settings=settings,
-        given=chosen.given,
+        settings=own.chosen.settings,
+        given=own.chosen.given,
         stack=stack,
         gpus=gpus,
         first_index=place.local_id * args.nproc if place.tasks_on_node > 1 else 0,
@@ -194,12 +195,24 @@ def main(args: argparse.Namespace) -> int:
         has_macros=args.program[0] != "--",
         local_addr=local_addr,
         import_advice=advice_for_failed_import(command, os.environ),
-        command_digest=command_digest,
+        command_digest=own.digest,
         signalled=early_signals.hold(),
     )
     code = run_agent(options)
     renamed: int | None = args.ft_no_restart_exit_code
     return renamed if renamed is not None and code == ExitCode.NO_PROGRESS else code
+
+
+def _slurm_notes(*, is_generated: bool) -> list[str]:
+    """Return warnings about the task's environment. is_generated: `perdure slurm` has written the step's command"""
+    if is_generated:
+        lost = "the batch script's settings have not reached this task: pass on all variables PERDURE_*"
+        return [] if "PERDURE_RUN_DIR" in os.environ else [lost]
+    notes = list(check_requeue_command(os.environ))
+    if os.environ.get("SLURM_STEP_NUM_NODES", "1") != "1" and not shutil.which("scancel"):
+        fix = "if the batch script's node is lost, cancel the job when training has ended"
+        notes.append(f"scancel is not in PATH: {fix}")
+    return notes
 
 
 def _obstacle_to_adapter(args: argparse.Namespace, stack: Stack) -> str | None:
@@ -269,6 +282,8 @@ def _controller_command(
     """
     knobs = [*(["--config", args.config] if args.config else []), *chosen.command_line(args.translated)]
     knobs += ["--translated", json.dumps(args.translated)]
+    if args.ft_file is not None:
+        knobs += ["--ft-file", encode_files(args.ft_file)]
     if args.local_addr and not place.alone:  # for a job that is joined by address, a later --advertise overrides it
         knobs += ["--advertise", args.local_addr]
     command = _controller_of(place, run_dir, "--agents", str(place.agents), "--of-agent", *knobs)

@@ -144,7 +144,9 @@ def add_arguments(parser: Parser) -> None:
 
 
 def apply(args: argparse.Namespace, environ: Mapping[str, str]) -> list[str]:
-    """Set perdure's options from torchrun's and ft_launcher's. An explicitly given perdure option takes precedence.
+    """Set the options that place the job from torchrun's. An explicitly given perdure option takes precedence.
+
+    `apply_settings` does the rest, once the run directory has shown which version of the settings files applies.
 
     Returns:
         The lines to print, mostly about options that are ignored.
@@ -167,13 +169,21 @@ def apply(args: argparse.Namespace, environ: Mapping[str, str]) -> list[str]:
         args.agents = 1 if args.standalone else args.nnodes and args.nnodes[1]
     args.job = args.job or args.rdzv_id
     lines += _apply_rendezvous(args, environ)
-    lines += ft_options.apply(args, environ)
-    set_setting(args, "num_in_job_restarts", args.max_restarts, "--max-restarts")
+    if args.config and args.config.lower().endswith((".yaml", ".yml")) and not args.ft_cfg_path:
+        args.ft_cfg_path = args.config
+        args.config = None
     args.logs = log_options.apply(args, environ)
     lines += [ignoring(name, why) for name, why in IGNORED_VARIABLES.items() if environ.get(name, "0") != "0"]
-    _apply_shutdown_timeout(args, environ)
     if args.module and args.no_python and not args.run_path:
         raise refusal("--module --no-python", "only Python can run a module", "leave out one of the two")
+    return lines
+
+
+def apply_settings(args: argparse.Namespace, environ: Mapping[str, str]) -> list[str]:
+    """Set perdure's settings from the options of torchrun and ft_launcher. Returns and raises as `apply` does."""
+    lines = ft_options.apply(args, environ)
+    set_setting(args, "num_in_job_restarts", args.max_restarts, "--max-restarts")
+    _apply_shutdown_timeout(args, environ)
     return lines
 
 

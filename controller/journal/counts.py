@@ -5,7 +5,8 @@ not depend on the rules or the length of the previous attempt's journal.
 """
 
 import os
-from collections.abc import Mapping
+import re
+from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from pathlib import Path
 
@@ -13,6 +14,7 @@ import msgspec
 from msgspec.structs import replace
 
 from ...protocol.exit_codes import ExitCode
+from ...protocol.host.files import OUTAGE
 from ...protocol.host.limited_reads import read_limited
 from ...protocol.host.ownership import in_pod
 from ...protocol.log_events.processes import JournalEvent
@@ -111,30 +113,53 @@ def _counts_of(directory: RunDirectory, logbook: Logbook) -> AttemptCarryover:
 
 
 def continued_edition(run_dir: Path) -> Edition | None:
-    """Return the edition that a launch with the same command would join or continue. Any agent may call this."""
-    with suppress(OSError, msgspec.MsgspecError):
-        attempts = [path for path in run_dir.glob("attempt-*") if path.name.removeprefix("attempt-").isdigit()]
-        latest = sorted(attempts, key=lambda path: int(path.name.removeprefix("attempt-")))[-1:]
-        for attempt in (run_dir, *latest):
-            counts = attempt / COUNTS
-            if not counts.exists():
-                continue
-            end = JobEnd.read(attempt / VERDICT)
-            is_killed = end is None or (attempt / STEP_DIRECTORY / KILLED).exists()
-            if not is_killed and end is not None and end.code not in (*REQUEUE_CODES, ExitCode.TERMINATED):
-                return None
-            return decode_versioned(read_limited(counts), StoredCounts, counts).past.edition
+    """Return the edition that a launch with the same command would join or continue. Raises OSError in an outage."""
+    end, past = _latest_counts(run_dir)
+    if end is not None and end.code not in (*REQUEUE_CODES, ExitCode.TERMINATED):
+        return None
+    if past.edition is None or not past.edition.launches:
+        return None
+    return past.edition
+
+
+def committed_home(run_dir: Path) -> str | None:
+    """Return the directory to which the latest attempt has committed a step."""
+    with suppress(OSError):
+        _, past = _latest_counts(run_dir)
+        return None if past.committed is None else past.committed.home
     return None
 
 
-def committed_home(directory: RunDirectory) -> str | None:
-    """Return the directory to which the latest attempt has committed a step, whether or not it is archived yet."""
-    for attempt in filter(None, (directory.path, directory.last_attempt())):
-        counts = attempt / directory.counts.name
-        with suppress(OSError, JournalError, ValueError, msgspec.MsgspecError):
-            committed = decode_versioned(read_limited(counts), StoredCounts, counts).past.committed
-            return None if committed is None else committed.home
-    return None
+def _latest_counts(run_dir: Path) -> tuple[JobEnd | None, AttemptCarryover]:
+    """Return the latest attempt's exit status, unless it was killed, and its counts. Raises OSError in an outage.
+
+    Any agent may call this, also while the controller archives that attempt. So this follows the files in the order in
+    which `RunDirectory.rotate_finished` moves them, and reads the exit status first, because that moves last.
+    """
+    end = None
+    is_killed = False
+    for attempt in _places_of_latest_attempt(run_dir):
+        counts = attempt / COUNTS
+        try:
+            end = end or JobEnd.read(attempt / VERDICT)
+            is_killed |= os.path.exists(attempt / STEP_DIRECTORY / KILLED)
+            past = decode_versioned(read_limited(counts), StoredCounts, counts).past
+        except FileNotFoundError:
+            continue
+        except (OSError, msgspec.MsgspecError) as error:
+            if isinstance(error, OSError) and error.errno in OUTAGE:
+                raise
+            break
+        return None if is_killed else end, past
+    return None, AttemptCarryover()
+
+
+def _places_of_latest_attempt(run_dir: Path) -> Iterator[Path]:
+    yield run_dir
+    found = (re.fullmatch(r"attempt-([0-9]+)(\.moving)?", path.name) for path in run_dir.glob("attempt-*"))
+    if number := max((int(match[1]) for match in found if match), default=0):
+        yield run_dir / f"attempt-{number}.moving"
+        yield run_dir / f"attempt-{number}"
 
 
 def _read_counts(attempt: Path, end: JobEnd) -> StoredCounts:

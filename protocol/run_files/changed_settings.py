@@ -16,17 +16,22 @@ NAME = "settings.json"
 
 
 class ChangedSetting(msgspec.Struct, frozen=True):
-    """An operator's value of a setting. It applies as long as the launcher has the value that it `replaces`."""
+    """An operator's value of a setting. It applies as long as the launcher has the value that it `replaces`.
+
+    is_edit: `perdure reload` has taken the value from a settings file. A launch that reads that file again drops it.
+    """
 
     value: Value
     replaces: Value
+    is_edit: bool = False
 
 
-class _Entry(msgspec.Struct, frozen=True):
+class _Entry(msgspec.Struct, frozen=True, omit_defaults=True):
     """A `ChangedSetting` with its values written as on the command line."""
 
     value: str
     replaces: str
+    is_edit: bool = False
 
 
 class _Content(msgspec.Struct, frozen=True):
@@ -38,7 +43,8 @@ class _Content(msgspec.Struct, frozen=True):
 
 def encode_changed(changed: dict[str, ChangedSetting]) -> bytes:
     def entry(name: str) -> _Entry:
-        return _Entry(*map(KNOBS[name].text_of, (changed[name].value, changed[name].replaces)))
+        change = changed[name]
+        return _Entry(KNOBS[name].text_of(change.value), KNOBS[name].text_of(change.replaces), change.is_edit)
 
     return encode_readable(_Content({name: entry(name) for name in changed}, has_default_sections=False))
 
@@ -74,4 +80,4 @@ def _parsed(name: str, entry: _Entry) -> ChangedSetting:
     if refusal := refusal_of(name):
         raise ValueError(refusal)
     launched = as_fields({name: parse(KNOBS[name], entry.replaces)})
-    return ChangedSetting(parse(KNOBS[name], entry.value), launched[name])
+    return ChangedSetting(parse(KNOBS[name], entry.value), launched[name], entry.is_edit)

@@ -4,10 +4,10 @@ Rules:
 1. An agent's Hello lists its explicitly set values. Each one that differs from the controller's is logged once, however
    many agents have it and however often they reconnect.
 2. An agent with a checkpoint directory for a tier that the job does not use is refused, because with only a warning the
-   user could find out days later that nothing was saved. Before the first round, this also ends the job.
-3. A controller that takes over a running job may have other settings, which apply from the next round. The checkpoint
-   directories do not change, because the checkpoints in the journal are there. If a directory is kept, so are the
-   settings that depend on it; otherwise a controller started without both would stop the saving.
+   user could find out days later that nothing was saved. Before the first round, this also ends the job. It does not
+   apply to an edit of the settings file, which a node without the job's copy of that file may have read.
+3. A controller that the user starts does not know the script's command, and takes any start for a requeue. If it has
+   ignored an edit for that reason, an agent with another command ends the job: the edit was meant for that command.
 4. Nodes that disagree on `--nnodes` before the first round end the job, because its size would depend on the order in
    which they join. For a later node that is a warning, as is a `--node-rank` that two nodes share: ranks stay unique.
 """
@@ -16,44 +16,40 @@ from collections.abc import Mapping
 
 from msgspec.structs import replace
 
-from ....protocol.config.knobs import show
+from ....protocol.config.knobs import Value, show
 from ....protocol.host.text import counted
 from ....protocol.log_events.job import AllocationEvent, SettingsEvent
 from ....protocol.messages.controller_agent import Hello
 from ....protocol.names import AgentName
-from ....protocol.settings import KNOBS, LOCAL, SAVE, Settings
+from ....protocol.settings import KNOBS, LOCAL, SAVE
+from ..state.commands import KeepSettings
 from ..state.job_state import JobState
-from . import sizing
 
 DIRECTORIES = (SAVE, LOCAL)
 
 
-def opened(job: JobState, settings: Settings, sources: Mapping[str, str], *, first: bool) -> None:
-    """Adopt the settings of a controller that has just started."""
-    settings, sources = sizing.with_derived(job, settings, sources)
-    former = job.settings
-    job.settings = settings
-    job.sources = sources
-    if first:
+def note_edits(job: JobState, values: Mapping[str, Value]) -> None:
+    """Mark the `values` that have just been set, if a reload has taken them from the job's settings files."""
+    if not any(each.request.values == values for each in job.editions.setting):
         return
-    others = {name for name in KNOBS if getattr(former, name) != getattr(settings, name)}
-    stay = others.intersection(DIRECTORIES)
-    stay |= {name for name, knob in KNOBS.items() if stay.intersection(" or ".join(knob.needs).split(" or "))}
-    for name in (name for name in KNOBS if name in others):
-        was = getattr(former, name)
-        now = getattr(settings, name)
-        text = f"{name} was {show(was)}, and this controller has {show(now)} ({job.sources.get(name, 'default')})"
-        if name in stay:
-            job.settings = replace(job.settings, **{name: was})
-            text += f": keeping {show(was)}, because a running job cannot change where or how it saves"
-        else:
-            text += f": {show(now)} applies from the next round"
-        job.log(SettingsEvent(text, level="warning"))
+    stored = job.operator.stored
+    for name in values.keys() & stored.keys():
+        stored[name] = replace(stored[name], is_edit=True)
+    job.commands.append(KeepSettings(dict(stored)))
 
 
 def refusal(job: JobState, hello: Hello) -> str:
     """Return why the agent's settings prevent it from joining, or an empty string."""
+    kept = None if job.editions.is_chosen else job.editions.current
+    if job.ignores_edits and kept is not None and kept.launch_with(hello.launch.digest) is None:
+        return (
+            f"the controller has kept the settings files of the previous attempt, but agent {hello.agent} has another "
+            "command: launch the job again, which then takes the present files"
+        )
+    may_be_edited = job.ignores_edits or bool(job.round.assignments)
     for given in hello.given:
+        if may_be_edited and not given.source.startswith(("-", "PERDURE_")):
+            continue
         if given.name in DIRECTORIES and given.value is not None and getattr(job.settings, given.name) is None:
             flag = KNOBS[given.name].flag
             return (

@@ -13,8 +13,6 @@ Rules:
 6. A smaller world is a warning, and the job's last line mentions it.
 """
 
-from collections.abc import Mapping
-
 from msgspec.structs import replace
 
 from ....protocol.config.knobs import OFF
@@ -123,15 +121,6 @@ def _derive(job: JobState, name: str, value: float) -> None:
     if source in (None, SOURCE) or getattr(job.settings, name) == "auto":
         job.settings = replace(job.settings, **{name: value})
         job.sources = {**job.sources, name: SOURCE}
-
-
-def with_derived(job: JobState, settings: Settings, sources: Mapping[str, str]) -> tuple[Settings, Mapping[str, str]]:
-    """Add the job's derived settings to those of a new controller, which knows only its own configuration."""
-    kept = {name: getattr(job.settings, name) for name, source in job.sources.items() if source == SOURCE}
-    kept = {name: value for name, value in kept.items() if name not in sources}
-    if "min_world_size" in kept:
-        kept["min_world_size"] = max(_allowed(settings, kept["min_world_size"]), 1)
-    return replace(settings, **kept), {**sources, **dict.fromkeys(kept, SOURCE)}
 
 
 def note_round(job: JobState, size_before: int) -> None:

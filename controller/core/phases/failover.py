@@ -4,7 +4,7 @@ from ....protocol.exit_codes import ExitCode
 from ....protocol.host.text import counted
 from ....protocol.log_events.processes import ControllerBackEvent
 from ....protocol.names import NO_ROUND
-from ..agents import configuration, links, silent_nodes
+from ..agents import links, silent_nodes
 from ..policies.diagnosis import hangs, stalls
 from ..policies.nodes import early_loss
 from ..policies.processes import process_replacement
@@ -15,7 +15,7 @@ from ..saves.after_fault import write_policy
 from ..saves.risk import standby_history
 from ..saves.tiers import shard_replication
 from ..saves.tracking import progress
-from ..state.commands import Refuse
+from ..state.commands import KeepSettings, Refuse
 from ..state.doubts import Reason
 from ..state.events import Attached, Opened
 from ..state.job_state import STOP_GRACE_S, JobState
@@ -33,8 +33,11 @@ RECONNECT_S = 1.0
 def on_opened(job: JobState, event: Opened) -> None:
     """Initialise the job, or after a failover restart its timers and wait for the agents to reconnect."""
     first = job.incarnation == 0
-    settings, sources = operator_settings.with_changes(job, event)
-    configuration.opened(job, *script_requests.with_script_settings(job, settings, sources), first=first)
+    if first:
+        job.settings, job.sources = operator_settings.with_changes(job, event)
+        job.ignores_edits = event.ignores_edits
+    elif job.operator.stored:  # the previous controller may have died before it stored them
+        job.commands.append(KeepSettings(dict(job.operator.stored)))
     job.incarnation = event.incarnation
     former = job.node
     job.node = event.node

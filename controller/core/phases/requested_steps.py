@@ -16,6 +16,7 @@ from ....protocol.config.knobs import Value
 from ....protocol.control.operator_request import Action
 from ....protocol.control.rank_orders import StepAnswer, StepOrder, StepQuestion
 from ....protocol.settings import SAVE
+from ..agents import configuration
 from ..policies.moves.plans import why_over
 from ..policies.nodes import move_conditions
 from ..policies.requests import directory_move, operator_settings
@@ -227,6 +228,7 @@ def _order(job: JobState, pending: PendingRequest, question: StepQuestion, answe
 
 def _change(job: JobState, pending: PendingRequest) -> str:
     text = operator_settings.apply(job, pending.request.values)
+    configuration.note_edits(job, pending.request.values)
     if "most_recent_k" in pending.request.values:  # a full disk takes no further checkpoint that would prompt this
         dropped = len(job.saves.durable_prunes)
         retention.drop_superseded(job, Tier.DURABLE)

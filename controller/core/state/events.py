@@ -34,7 +34,8 @@ class Opened(msgspec.Struct, frozen=True, tag="opened"):
     incarnation: 1 for the first controller, and higher for each later one.
     expected: the number of agents that the launcher starts; 0 if only the agents know it.
     wall: the Unix time of the start. The first controller's value is the job's initial attempt ID.
-    sources: where each explicitly set value in `settings` came from.
+    settings, sources: the job's settings, and where each explicitly set value came from. Only the first controller's
+        count.
     past: the history of earlier attempts, if the job was requeued.
     limits: timeouts learned by earlier runs.
     node: the node that this controller runs on.
@@ -43,6 +44,7 @@ class Opened(msgspec.Struct, frozen=True, tag="opened"):
     is_in_slurm: this controller runs in a Slurm job, and answers `AskSlurm`.
     user: the ID of the user who runs the job.
     is_requeued: Slurm has started this attempt after a requeue, and no person has.
+    ignores_edits: the settings come from the job's copies of its settings files, which have been edited since.
     """
 
     job: str
@@ -60,6 +62,7 @@ class Opened(msgspec.Struct, frozen=True, tag="opened"):
     is_in_slurm: bool = False
     user: int = 0
     is_requeued: bool = False
+    ignores_edits: bool = False
 
 
 class Attached(msgspec.Struct, frozen=True, tag="attached"):

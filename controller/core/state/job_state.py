@@ -207,6 +207,8 @@ class JobState(msgspec.Struct):
     editions: Editions = msgspec.field(default_factory=Editions)
     is_requeued: bool = False
     """See `Opened.is_requeued`."""
+    ignores_edits: bool = False
+    """See `Opened.ignores_edits`."""
     attempt_id: int = 0
     """Distinguishes this job's checkpoints from other jobs'. From the first round on, only a rollback changes it."""
     began: float = 0.0

@@ -34,7 +34,7 @@ class Line:
 
     def __init__(self, line, **environ):
         self.args = PARSER.parse_args(shlex.split(line))
-        self.notes = torchrun_options.apply(self.args, environ)
+        self.notes = torchrun_options.apply(self.args, environ) + torchrun_options.apply_settings(self.args, environ)
         self.settings = configuration.load(self.args, environ, Path.cwd()).settings
         self.command = torchrun_options.command_of(self.args, environ)
         self.sections = dict(self.settings.section_timeouts)

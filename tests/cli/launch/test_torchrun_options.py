@@ -21,7 +21,7 @@ def parse(line: str, **environ: str) -> argparse.Namespace:
     parser = Parser()
     run_command.add_arguments(parser)
     args = parser.parse_args(line.split())
-    args.notes = torchrun_options.apply(args, environ)
+    args.notes = torchrun_options.apply(args, environ) + torchrun_options.apply_settings(args, environ)
     return args
 
 

@@ -6,7 +6,7 @@ from perdure.controller.core.state.events import Attached, Opened
 from perdure.controller.core.state.phase import JobPhase
 from perdure.protocol.exit_codes import ExitCode
 from perdure.protocol.messages.controller_agent import ExplicitSetting
-from perdure.protocol.settings import KNOBS, OFF, Settings
+from perdure.protocol.settings import KNOBS, OFF
 
 from ....mentions import Mentions
 from ..harness import RANK, CoreHarness
@@ -59,22 +59,21 @@ def test_a_different_checkpoint_directory_is_logged() -> None:
     assert core.logged("settings") == ["agent n0 was given save = /b (--save); using the controller's /a (default)"]
 
 
-def test_a_failover_logs_changed_settings_and_keeps_the_checkpoint_directories() -> None:
-    core = SavingHarness((1,), msgspec.structs.replace(RANK, save="/a", save_interval=20)).open()
-    now: Settings = msgspec.structs.replace(RANK, save="/b", soft_timeout=30.0)
+def test_a_later_controller_changes_no_setting() -> None:
+    launched = msgspec.structs.replace(RANK, save="/a", save_interval=20)
+    core = SavingHarness((1,), launched).open()
+    now = msgspec.structs.replace(RANK, save="/b", most_recent_k=1, soft_timeout=30.0)
     core.do(Opened("job", 1, 2, 1, now, sources={"save": "--save", "soft_timeout": "perdure.toml"}))
-    assert core.logged("settings") == [
-        Mentions("soft_timeout", "60 s", "30 s (perdure.toml)", "30 s", "next round"),
-        Mentions("save", "/a", "/b (--save)", "keeping /a"),
-        Mentions("save_interval", "20", "off (default)", "keeping 20"),
-    ]
-    assert core.state.settings == msgspec.structs.replace(RANK, save="/a", save_interval=20, soft_timeout=30.0)
+    assert core.state.settings == launched
+    assert "soft_timeout" not in core.state.sources
 
 
-def test_checkpoint_settings_may_change_if_the_directory_is_the_same() -> None:
-    core = SavingHarness((1,), msgspec.structs.replace(RANK, save="/a", save_interval=20)).open()
-    core.do(Opened("job", 1, 2, 1, msgspec.structs.replace(RANK, save="/a", save_interval=30)))
-    assert core.state.settings.save_interval == 30
+def test_a_node_that_has_read_an_edited_file_joins_with_a_warning() -> None:
+    core = CoreHarness().form()
+    core.nodes["n7"], core.groups["n7"], core.processes["n7"] = "host7", "", 8
+    core.do(Attached(core.hello("n7", given=(ExplicitSetting("save", "/ck", "perdure.toml"),))))
+    assert core.refused == []
+    assert core.logged("settings") == [Mentions("n7", "save = /ck", "the controller's off")]
 
 
 def test_nodes_that_disagree_on_nnodes_do_not_start() -> None:

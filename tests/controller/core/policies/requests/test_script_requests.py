@@ -122,13 +122,13 @@ def test_timeouts_that_nobody_has_set_rise_with_the_scripts(launchers, expected)
     assert core.state.settings == Settings(**launchers)
 
 
-def test_a_new_controller_keeps_the_scripts_settings_unless_it_has_its_own():
+def test_a_new_controller_keeps_the_scripts_settings():
     core = forming()
     core.do(ScriptConfigured({"soft_timeout": 5.0, "max_iterations": 3}))
     start(core)
     core.do(Opened("job", 1, 2, 2, Settings(max_iterations=9), sources={"max_iterations": "--max-iterations"}))
     core.attach()
-    assert core.order("n1").from_script == {"soft_timeout": 5, "max_iterations": 9}
+    assert core.order("n1").from_script == {"soft_timeout": 5, "max_iterations": 3}
 
 
 def test_an_excluded_node_is_left_out_of_the_next_round():
