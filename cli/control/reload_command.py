@@ -67,5 +67,5 @@ def _edits_to_take(run_dir: Path, *, takes_none: bool) -> dict[str, Value]:
     for line in result.ignored:
         print_note("reload", line)
     if result.taken:
-        print_note("reload", f"taking the edit of {', '.join(edit.description for edit in result.taken)}")
+        print_note("reload", f"taking {settings_edits.describe(result.taken)}")
     return {edit.name: edit.value for edit in result.taken}

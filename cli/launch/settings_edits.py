@@ -16,6 +16,7 @@ from ...controller.journal.counts import committed_home
 from ...protocol.config.changeable import CHANGEABLE
 from ...protocol.config.knobs import Value, show
 from ...protocol.config.rules import ConfigurationError, UnreadableConfiguration, Violation
+from ...protocol.host.grouping import grouped
 from ...protocol.host.text import excerpt, shell_word
 from ...protocol.run_files.changed_settings import read_changed
 from ...protocol.run_files.settings_files import SettingsFiles, TomlFile, YamlFile, read_files
@@ -31,13 +32,14 @@ class FileMissing(UnreadableConfiguration):
 class Edit(NamedTuple):
     """One setting whose value in a file is no longer the job's.
 
-    description: The file, the setting, and both values.
+    description: The setting and both values.
     obstacle: Why a running job cannot take the value, and the fix. None if it can.
     is_overridden: A source with a higher priority gives the job's value, so that no launch would take the edit.
     """
 
     name: str
     value: Value
+    path: str
     description: str
     obstacle: str | None = None
     is_overridden: bool = False
@@ -71,14 +73,19 @@ def review(run_dir: Path, environ: Mapping[str, str], *, applies: bool) -> Revie
         obstacle = f"a file that names another save belongs to another experiment: {fix}"
         edits = [edit._replace(obstacle=obstacle) for edit in edits]
     taken: list[Edit] = []
-    by_fix: dict[str, list[str]] = {}
+    by_fix: dict[str, list[Edit]] = {}
     for edit in edits:
         if applies and edit.obstacle is None:
             taken.append(edit)
         elif applies or edit.name == SAVE or not edit.is_overridden:
             fix = edit.obstacle or f"to apply that, run `perdure reload {shell_word(str(run_dir))}`"
-            by_fix.setdefault(fix, []).append(edit.description)
-    return Review(taken, [f"ignoring the edit of {', '.join(names)}; {fix}" for fix, names in by_fix.items()])
+            by_fix.setdefault(fix, []).append(edit)
+    return Review(taken, [f"ignoring {describe(ignored)}; {fix}" for fix, ignored in by_fix.items()])
+
+
+def describe(edits: list[Edit]) -> str:
+    by_path = grouped((edit.path, edit.description) for edit in edits)
+    return "; ".join(f"the edit of {path}: {', '.join(descriptions)}" for path, descriptions in by_path.items())
 
 
 def _edits_of(files: SettingsFiles, run_dir: Path, environ: Mapping[str, str]) -> Iterator[Edit]:
@@ -111,8 +118,8 @@ def _edits_of(files: SettingsFiles, run_dir: Path, environ: Mapping[str, str]) -
             obstacle = f"a running job cannot change that: run {stop}, and launch the job again"
         elif name not in new:
             obstacle = "a running job needs a value: write one into the file, or stop the job and launch it again"
-        description = f"{name} = {_shown(name, new)} (was {_shown(name, old)}) in {path}"
-        yield Edit(name, new.get(name), description, obstacle, is_overridden)
+        description = f"{name} = {_shown(name, new)} (was {_shown(name, old)})"
+        yield Edit(name, new.get(name), path, description, obstacle, is_overridden)
 
 
 def _toml_values(kept: TomlFile, environ: Mapping[str, str]) -> tuple[dict[str, Value], dict[str, Value]]:

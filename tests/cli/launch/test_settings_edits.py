@@ -217,7 +217,7 @@ def test_a_reload_takes_the_timeouts_of_ft_launchers_file(launcher):
     Path("ft.yaml").write_text("fault_tolerance: {rank_heartbeat_timeout: 77}")
     launcher.begin("--ft-cfg-path ft.yaml")
     Path("ft.yaml").write_text("fault_tolerance: {rank_heartbeat_timeout: 88, segment: 2}")
-    assert launcher.reload() == ({"rank_heartbeat_timeout": 88.0}, Mentions("ignoring", "segment = 2", "ft.yaml"))
+    assert launcher.reload() == ({"rank_heartbeat_timeout": 88.0}, Mentions("ignoring", "ft.yaml", "segment = 2"))
 
 
 def test_a_file_with_another_save_gives_nothing_unless_the_job_has_moved_there(launcher):

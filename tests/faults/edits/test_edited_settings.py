@@ -7,7 +7,7 @@ import pytest
 
 from ...mentions import Mentions, unwrapped
 from ..harness import SCRIPT, Job
-from ..operator_commands import HEAD, STEPS, ask, steps_in
+from ..operator_commands import HEAD, STEPS, ask, perdure, steps_in
 
 pytestmark = pytest.mark.fault
 
@@ -61,7 +61,7 @@ def test_only_a_reload_takes_an_edit_and_a_requeue_continues_its_own_training(la
     assert not (job.folder / "second").exists()
 
     write(tmp_path, first)
-    ask(job, "stop")
+    assert perdure(job, "stop", job.run_dir)[0] == 0
     job.wait_end()
     job.start()
     resumed(starts + 1)
