@@ -49,8 +49,8 @@ Control a running job:
   checkpoint   make a job save now, and wait for the commit
   stop         make a job save and exit
   set          change a job's timeouts or checkpoint settings
-  rollback     continue a running job from an earlier checkpoint
-  reload       restart a job in new processes, to pick up an edited script
+  rollback     continue a job or a stopped training from an earlier checkpoint
+  reload       restart a job with its edited script or with further arguments
   drain        remove nodes or ranks from a job without losing a step
   grow         add newly joined ranks to a job
 

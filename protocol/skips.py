@@ -82,6 +82,18 @@ def after(ranges: Iterable[SkipRange], step: int) -> tuple[SkipRange, ...]:
     return tuple(replace(each, first=max(each.first, step + 1)) for each in ranges if each.last > step)
 
 
+def refusal_of_ranges(ranges: Iterable[SkipRange], step: int, last_step: int | None) -> str | None:
+    """Return why a rollback to `step` cannot skip `ranges`. last_step: that of the training, if it is known."""
+    for each in ranges:
+        if each.first <= step:
+            fix = f"begin it at {step + 1} or later, or go back to an earlier checkpoint"
+            return f"--skip {each} does not lie after step {step}: {fix}"
+        if last_step is not None and each.last >= last_step:
+            why = "without which Megatron may save no final checkpoint"
+            return f"--skip {each} does not end before the last step, {last_step}, {why}: end it earlier"
+    return None
+
+
 def describe(ranges: Iterable[SkipRange]) -> str:
     """Return `step 5` or `steps 5, 11-20`."""
     ordered = merged(ranges)

@@ -19,7 +19,10 @@ other arguments, the sibling must not have failed, because the next element of a
 killed sibling is continued with a warning, because a chain exists to survive that.
 """
 
+import secrets
+
 import msgspec
+from msgspec.structs import replace
 
 from .arguments import Arguments
 from .divergence import Divergence
@@ -45,7 +48,14 @@ IN_TURN = "%1"
 UNANSWERED = "%?"
 """The end of `JobIdentity.element` if Slurm has not answered whether the array does."""
 
+ROLLBACKS_KEPT = 32
+
 _HAS_ID = 1 << 62
+
+
+def new_training_id() -> int:
+    """Draw the ID of a training. The controller's core gets it from a checkpoint daemon."""
+    return secrets.choice(range(LOCAL_ONLY + 1, 1 << ID_BITS))
 
 
 def new_attempt_id(training_id: int, wall_s: int, after: int) -> int:
@@ -141,6 +151,7 @@ class TrainingRecord(msgspec.Struct, frozen=True, omit_defaults=True):
         disowned: The latest attempts that may have saved to another directory of the same path as the home.
         repeating: The latest attempts whose lower steps are no sign of a rollback. An earlier attempt's checkpoint was
             out of their reach, or they have quarantined it to try an older one.
+        unmarked_until: The newest step in Megatron's directory, as long as that does not show the last of `rollbacks`.
     """
 
     id: int
@@ -174,6 +185,7 @@ class TrainingRecord(msgspec.Struct, frozen=True, omit_defaults=True):
     suspect_losses: SuspectLosses | None = None
     repeating: tuple[int, ...] = ()
     skip_ranges: tuple[SkipRange, ...] = ()
+    unmarked_until: int | None = None
 
     @property
     def version(self) -> int:
@@ -230,6 +242,27 @@ class TrainingRecord(msgspec.Struct, frozen=True, omit_defaults=True):
     def abandons(self, step: int, attempt_id: int, function: int = 0) -> bool:
         """Whether a rollback that has taken effect has left the branch of a checkpoint."""
         return any(each.abandons(step, attempt_id, function) for each in self.rollbacks)
+
+    def shared_step(self, step: int, attempt_id: int, function: int = 0) -> int | None:
+        """Return the last step that an abandoned checkpoint's branch may share with the training, or else None."""
+        bases = (each.step for each in self.rollbacks if each.abandons(step, attempt_id, function))
+        return min((min(base, step - 1) for base in bases), default=None)
+
+    def with_rollback_in_effect(self) -> "TrainingRecord":
+        """Let the pending rollback take effect, if there is one. That undoes the rollbacks since its base was saved."""
+        if (pending := self.pending) is None:
+            return self
+        earlier = (rollback for rollback in self.rollbacks if rollback.attempt_id <= pending.base_attempt_id)
+        rollbacks = (*earlier, replace(pending, skip_ranges=()))[-ROLLBACKS_KEPT:]
+        return replace(self, rollbacks=rollbacks, pending=None, is_step_used=True, skip_ranges=self.own_skip_ranges)
+
+    @property
+    def served(self) -> tuple[int | None, int | None] | None:
+        """The `ckpt_step` and `rollback_id` that the last rollback has carried out or superseded; None if outdated."""
+        if not self.is_step_used or not self.rollbacks:
+            return None
+        last = self.rollbacks[-1]
+        return last.launched_with or (last.step, last.rollback_id)
 
 
 class Leftover(msgspec.Struct, frozen=True):

@@ -73,7 +73,7 @@ def test_the_limit_on_quarantined_checkpoints_keeps_the_users_files(tmp_path):
         mark_bad(checkpoint, "damaged")
         order = written_save(tmp_path, save_of(step, round=2))
         commit(tmp_path, replace(order, quarantined=True), created=0.0)
-    assert len(list(tmp_path.glob("*.bad-*"))) == 2
+    assert len(list(tmp_path.glob("bad_*"))) == 2
     assert len(mine_in(tmp_path)) == 3
 
 

@@ -15,6 +15,7 @@ import torch
 import torch.distributed as dist
 
 from ...protocol.checkpoints import Resume, SaveId
+from ..directory.abandonment import abandonment_notice
 from ..directory.catalog import files_of, newest_usable
 from ..format.names import MANIFEST, committed_name, committed_step, named
 from ..format.overwritten import has_own_manifest
@@ -42,7 +43,7 @@ def load(
     rank: int | None = None,
 ) -> int | None:
     """The form `load(path, state)` of `drop_in.load`, which documents the arguments, the result and the errors."""
-    directory = _directory(location_of(path), step)
+    directory = _chosen(path, step)
     if rank is not None:
         return load_from(directory, state, rank, _saving_world(files_of(directory), rank), trust=trust)
     rank, world_size = (dist.get_rank(), dist.get_world_size()) if is_distributed() else (0, 1)
@@ -102,7 +103,7 @@ def read_back(
     Example:
         weights = perdure.checkpoint_io.read_back("/shared/run", step=100)["model"]
     """
-    directory = files_of(_directory(location_of(path), step))
+    directory = files_of(_chosen(path, step))
     where = ShardLocations(named=directory)
     if rank is not None:
         where = ShardLocations(rank=rank, world_size=_saving_world(directory, rank), named=directory)
@@ -153,6 +154,14 @@ def _saving_world(directory: Location, rank: int) -> int:
     if not 0 <= rank < world_size:
         raise ValueError(f"rank={rank}: {directory} was saved by ranks 0 to {world_size - 1}")
     return world_size
+
+
+def _chosen(path: str | os.PathLike[str], step: int | None) -> Location:
+    """Like `_directory`, with a warning for an abandoned checkpoint."""
+    directory = _directory(location_of(path), step)
+    if notice := abandonment_notice(directory):
+        warnings.warn(f"perdure: {notice}", RuntimeWarning, stacklevel=3)
+    return directory
 
 
 def _directory(path: Location, step: int | None) -> Location:

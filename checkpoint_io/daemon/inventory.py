@@ -13,6 +13,7 @@ from ...protocol.host.private_tier import secure
 from ...protocol.host.text import first_few
 from ...protocol.messages.agent_daemon import Begin
 from ...protocol.training import TrainingScan, training_id_of
+from ..directory.abandonment import complete_marks
 from ..directory.catalog import reports_of
 from ..directory.local_scan import scan_local
 from ..directory.prune import sweep
@@ -23,6 +24,7 @@ from ..format.names import ORIGIN_FILE
 from ..format.shards import is_unsure, read_uncommitted
 from ..format.sidecar import BadFormat
 from ..storage.commits.found import FoundKind, FoundSave
+from ..storage.commits.rename.delete import rename_earlier
 from ..storage.commits.rename.untracked import scan_untracked
 from ..storage.commits.stores import checkpoint_store
 from ..storage.location import Location, location_of
@@ -83,6 +85,9 @@ def durable_inventory(begin: Begin, *, has_begun: bool = False, has_waited: bool
     if begin.save is None:
         return Inventory(training=training)
     store = checkpoint_store(location_of(begin.save))
+    if training.stored is not None and not has_begun:  # later, the ranks may be saving
+        complete_marks(store.root, training.stored)
+    rename_earlier(store.root)
     founds = scan_candidates(store, begin, training.stored, has_begun=has_begun, has_waited=has_waited)
     uncommitted = _report_uncommitted(founds)
     remark = None

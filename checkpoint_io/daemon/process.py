@@ -20,7 +20,6 @@ import socket
 import sys
 import traceback
 from contextlib import suppress
-from functools import partial
 from math import inf
 
 import trio
@@ -119,7 +118,7 @@ class CheckpointDaemon:
         self._ownership = ownership
         self._marker = marker
         self._nursery = nursery
-        self._keeper = TrainingKeeper(begin, nursery, ownership.check, outbox.log)
+        self._keeper = TrainingKeeper(begin, nursery, ownership.check, outbox.log, outbox.send_reports)
         self._work = Work(
             begin, nursery, outbox.send_reports, outbox.log, self._keeper.before_change, ownership.check_term
         )
@@ -159,7 +158,7 @@ class CheckpointDaemon:
         if orders.confirmed and not self._marker.is_confirmed:
             self._marker.is_confirmed = True
             self._nursery.start_soon(self._marker.update)
-        self._keeper.order(orders)
+        self._keeper.order(orders, message.session)
         self._work.order(message.session, orders, message.term)
 
     def _scan_if_due(self, message: Order) -> None:
@@ -171,12 +170,11 @@ class CheckpointDaemon:
             return
         self._session = message.session
         self._search = search
-        scan = partial(self._scanner.scan, has_begun=message.orders.training is not None)
-        if search is None:
-            self._nursery.start_soon(scan, self._begin, None)
-        else:
+        begin = self._begin
+        if search is not None:
             _, step = search
-            self._nursery.start_soon(scan, replace(self._begin, ckpt_step=step), self._keeper)
+            begin = replace(begin, ckpt_step=step)
+        self._scanner.start(self._nursery, begin, has_begun=message.orders.training is not None)
 
 
 async def run(stream: trio.SocketStream) -> None:

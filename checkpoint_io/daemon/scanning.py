@@ -26,7 +26,7 @@ from ..storage.location import location_of, storage
 from .candidates import OnlyOlderReadable, UnreadableCheckpoint
 from .inventory import Inventory, durable_inventory, local_inventory
 from .ownership import RELEASE_S, Ownership
-from .training import TrainingKeeper, combined
+from .training import combined
 
 SCAN_S = 20.0
 """How long a scan may take before an error is logged."""
@@ -106,16 +106,20 @@ class Scanner:
         """Is set unless the directories are being tested for writing."""
         self._checked.set()
 
-    async def scan(self, begin: Begin, keeper: TrainingKeeper | None, *, has_begun: bool) -> None:
+    def start(self, nursery: trio.Nursery, begin: Begin, *, has_begun: bool) -> None:
         """Cancel the previous scan, claim the directories, and report their checkpoints unless another job owns one.
 
-        keeper: stores the training's record first, so that the report shows whether that is possible.
         has_begun: the job has begun its first round, so the scan waits neither for a successful test of the tiers nor
             for an unreadable newest checkpoint.
         """
-        self._current_scan.cancel()
+        self._current_scan.cancel()  # not in the new task, because trio may start two tasks in any order
         self._current_scan = trio.CancelScope()
-        with self._current_scan:
+        nursery.start_soon(partial(self._scan, self._current_scan, begin, has_begun=has_begun))
+
+    async def _scan(self, scope: trio.CancelScope, begin: Begin, *, has_begun: bool) -> None:
+        if scope.cancel_called:
+            return
+        with scope:
             unwritable = await self._check_directories(begin, has_begun=has_begun)
             if not await self._ownership.acquire(unwritable):
                 return
@@ -123,8 +127,6 @@ class Scanner:
                 self._marker.own(Path(begin.local) / begin.node)
                 with trio.move_on_after(MARKER_S):
                     await self._marker.update()
-            if keeper is not None:
-                await keeper.store_in_home()
             await self._scan_and_report(begin, has_begun=has_begun)
 
     async def until_checked(self) -> None:

@@ -2,10 +2,10 @@
 
 Every daemon stores the record in its node's local directory. The daemons that scan the durable tier also store it in
 the home, and so does any daemon before it changes that tier. A failed write is retried until the job ends. Their
-local records show what has reached the home, which distinguishes a failed write from a restored backup.
+local records show what has reached the home, which distinguishes a failed write from a restored backup. The daemons
+that store the record in the home also mark the checkpoints that it abandons.
 """
 
-import secrets
 import threading
 from collections.abc import Callable
 from contextlib import suppress
@@ -16,16 +16,17 @@ import trio
 from msgspec.structs import replace
 
 from ...protocol.blocking import run_abandonable
-from ...protocol.checkpoints import DaemonOrders, Tier
+from ...protocol.checkpoints import DaemonOrders, SaveEvent, SaveId, SaveReport, Tier
 from ...protocol.host.limited_reads import FileTooLarge
 from ...protocol.host.notes import Note
 from ...protocol.host.text import clean, counted, shell_word, size
 from ...protocol.messages.agent_daemon import Begin
-from ...protocol.training import ID_BITS, LOCAL_ONLY, NEVER_STORED, TrainingRecord, TrainingScan
+from ...protocol.training import LOCAL_ONLY, NEVER_STORED, Rollback, TrainingRecord, TrainingScan, new_training_id
 from ..directory import training_file
+from ..directory.abandonment import mark_by_record
 from ..directory.claim import DirectoryInUse
 from ..directory.eviction import evict
-from ..directory.training_file import IN_HOME, MOVED, name_on_node, read_training, write_training
+from ..directory.training_file import IN_HOME, MOVED, name_on_node, read_training, record_in, write_training
 from ..format.names import TRACKER
 from ..format.sidecar import BadFormat
 from ..migrations import attribute_attempt_ids
@@ -37,8 +38,7 @@ FINISH_S = 2.0
 
 
 def _empty_scan(begin: Begin) -> TrainingScan:
-    new_id = secrets.choice(range(LOCAL_ONLY + 1, 1 << ID_BITS))
-    return TrainingScan(new_id, element=begin.job.element if begin.job else "")
+    return TrainingScan(new_training_id(), element=begin.job.element if begin.job else "")
 
 
 def scan_home(begin: Begin) -> TrainingScan:
@@ -99,9 +99,18 @@ class TrainingKeeper:
     Args:
         check_owner: Called in a worker thread before a tier is changed; see `Ownership.check`.
         log: Receives the level and the text of a log line, in the trio thread.
+        on_report: Receives the reports for the controller, in the trio thread.
     """
 
-    def __init__(self, begin: Begin, nursery: trio.Nursery, check_owner: Callable[[Tier], None], log: Note) -> None:
+    def __init__(
+        self,
+        begin: Begin,
+        nursery: trio.Nursery,
+        check_owner: Callable[[Tier], None],
+        log: Note,
+        on_report: Callable[[tuple[SaveReport, ...]], None],
+    ) -> None:
+        self._report = on_report
         self._begin = begin
         self._nursery = nursery
         self._check_owner = check_owner
@@ -120,8 +129,11 @@ class TrainingKeeper:
         self._storing: set[Tier] = set()
         self._evicted = trio.Event()
         self._moved_from: set[str] = set()
+        self._publishing: tuple[int, tuple[Rollback, ...]] | None = None
+        """The session and the rollbacks of the latest call of `_publish`."""
+        self._marked: tuple[Rollback, ...] = ()
 
-    def order(self, orders: DaemonOrders) -> None:
+    def order(self, orders: DaemonOrders, session: int = 0) -> None:
         if orders.training is None:
             return
         if self._record is None:
@@ -137,6 +149,10 @@ class TrainingKeeper:
             if self._stored.get(tier) != (self._record, True):
                 self._storing.add(tier)
                 self._nursery.start_soon(self._keep, tier)
+        wanted = session, self._record.rollbacks
+        if self._has_rollback_to_publish() and wanted != self._publishing:
+            self._publishing = wanted
+            self._nursery.start_soon(self._publish, wanted)
 
     def before_change(self, tier: Tier) -> None:
         """Check the ownership of a tier, and store the record so that no commit precedes it. Blocks."""
@@ -144,11 +160,6 @@ class TrainingKeeper:
         if tier is Tier.DURABLE and tier in self._directories:
             with suppress(OSError):  # a full disk must not prevent a deletion
                 self._store(tier)
-
-    async def store_in_home(self) -> None:
-        """Try once to store the record in the home."""
-        if Tier.DURABLE in self._tiers:
-            await self._try_to_store(Tier.DURABLE)
 
     async def finish(self) -> None:
         """Store the job's last record, and let the eviction finish."""
@@ -158,11 +169,43 @@ class TrainingKeeper:
             async with trio.open_nursery() as nursery:
                 for tier in self._tiers:
                     nursery.start_soon(self._try_to_store, tier)
+                if self._has_rollback_to_publish():
+                    nursery.start_soon(self._try_to_publish)
                 for former in self._moved_from:
                     nursery.start_soon(self._try_to_mark, former, self._record.directory)
             if Tier.LOCAL in self._tiers:
                 await self._try_to_store(Tier.LOCAL)  # for `home_age`
             await self._evicted.wait()
+
+    def _has_rollback_to_publish(self) -> bool:
+        """While the ranks have yet to mark Megatron's checkpoints, the home does not show the rollback."""
+        record = self._record
+        if record is None or Tier.DURABLE not in self._tiers:
+            return False
+        return bool(record.rollbacks) and record.unmarked_until is None
+
+    async def _publish(self, wanted: tuple[int, tuple[Rollback, ...]]) -> None:
+        """Make the home show the rollbacks, and report that. Retries until the job ends, or wants others."""
+        _, rollbacks = wanted
+        while self._publishing == wanted:
+            await self._try_to_publish()
+            if self._marked == rollbacks:
+                save = SaveId(rollbacks[-1].step, rollbacks[-1].attempt_id, 0)
+                self._report((SaveReport(save, SaveEvent.ROLLED_BACK, Tier.DURABLE),))
+                return
+            await trio.sleep(RETRY_S)
+
+    async def _try_to_publish(self) -> None:
+        with suppress(OSError, DirectoryInUse):  # `_keep` and `Ownership` report these
+            await run_abandonable(self._mark_abandoned)
+
+    def _mark_abandoned(self) -> None:
+        home = self._directories[Tier.DURABLE]
+        self._store(Tier.DURABLE)
+        stored = record_in(home)  # this daemon's orders may be older
+        if stored is not None and stored.rollbacks != self._marked:
+            mark_by_record(home, stored, partial(self._check_owner, Tier.DURABLE))
+            self._marked = stored.rollbacks
 
     async def _mark_moved(self, former: str, home: str) -> None:
         """Keep a job that is started with the former `save` from resuming there. Retries until the job ends."""

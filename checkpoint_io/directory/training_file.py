@@ -62,6 +62,15 @@ def read_training(path: Location) -> TrainingFile | None:
     return found
 
 
+def record_in(home: Location) -> TrainingRecord | None:
+    """Return the record in `home` for a reader that can do without it. Raises OSError."""
+    try:
+        file = read_training(home / IN_HOME)
+    except BadFormat:  # a job refuses such a directory
+        return None
+    return None if file is None else file.training
+
+
 def check_home(directory: Location, *, creates: bool = True) -> str | None:
     """Test a job's `save` as `Storage.check` does. A full or read-only home of a training has an `Outage`.
 

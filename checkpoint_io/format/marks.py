@@ -5,13 +5,16 @@ A text file `BAD` (or `BAD-<rank>` for one shard) marks a checkpoint as bad and 
 
 import re
 from collections.abc import Iterable
+from contextlib import suppress
+from typing import NamedTuple
 
 from ..storage.location import Location, storage
+from .names import DCP_METADATA
 
 ABANDONED = "ABANDONED"
-"""The mark of a checkpoint that Megatron has written on a branch which `perdure rollback` has left.
+"""The mark of a checkpoint on a branch that a rollback has left; see `directory/abandonment.py`.
 
-It contains the last step that this branch shares with the training.
+It contains the numbers of an `Abandonment`. Before release 0.12 it had only the first.
 """
 BAD = "BAD"
 CERTIFIED = "CERTIFIED"
@@ -30,6 +33,8 @@ QUARANTINED = "QUARANTINED"
 
 _ANY_BAD = re.compile(BAD + r"(-\d{1,9})?")
 _REASON_LIMIT = 1000
+_SAVED_AGAIN_S = 1.0
+"""A checkpoint whose last file is this much younger than its mark ABANDONED has been saved again."""
 
 
 def mark_bad(directory: Location, why: str, rank: int = -1) -> None:
@@ -38,6 +43,44 @@ def mark_bad(directory: Location, why: str, rank: int = -1) -> None:
     if not mark.exists():
         storage(mark).write(why.encode("utf-8", "replace") + b"\n")
         storage(directory).sync()
+
+
+class Abandonment(NamedTuple):
+    """The content of the mark ABANDONED.
+
+    shared: the last step that the checkpoint's branch shares with the training.
+    branch: counts the rollbacks that have marked Megatron's checkpoints. Those of one number were on one branch.
+    """
+
+    shared: int = 0
+    branch: int = 0
+
+
+def write_abandonment(directory: Location, content: Abandonment | None) -> None:
+    """Give a checkpoint the mark ABANDONED, or remove it for None. Raises OSError."""
+    if content is None:
+        (directory / ABANDONED).unlink(missing_ok=True)
+    else:
+        storage(directory / ABANDONED).write(f"{content.shared} {content.branch}\n".encode())
+
+
+def read_abandonment(directory: Location) -> Abandonment | None:
+    """Return a checkpoint's mark ABANDONED, or None if it has no valid one. Raises OSError.
+
+    Plain Megatron overwrites a checkpoint in place, and leaves the mark of the earlier one there.
+    """
+    mark = storage(directory / ABANDONED)
+    try:
+        marked_at = mark.stat().modified
+        words = mark.read_limited().split()
+    except (FileNotFoundError, NotADirectoryError):
+        return None
+    with suppress(FileNotFoundError):
+        if storage(directory / DCP_METADATA).stat().modified > marked_at + _SAVED_AGAIN_S:
+            return None
+    if not all(word.isdigit() for word in words):  # a user has made the mark
+        return Abandonment()
+    return Abandonment(*map(int, words[:2]))
 
 
 def judgements_among(names: Iterable[str]) -> list[str]:

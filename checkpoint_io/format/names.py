@@ -2,10 +2,11 @@
 
     <save>/                                           durable tier, shared by all nodes
         iter_0000100/                                 committed
-        iter_0000200.saving-<attempt>-<round>/          being written by all ranks of that round
-        iter_0000100.bad-<attempt>-<round>/             replaced, because it was bad or from an earlier job
-        iter_0000100.kept-<attempt>-<round>/            committed, and set aside for that of another resilient function
-        iter_0000100.unreadable-<attempt>-<round>/      could not be read, and was replaced by that round; never deleted
+        saving_0000200.<attempt>-<round>/               being written by all ranks of that round
+        bad_0000100.<attempt>-<round>/                  replaced, because it was bad or from an earlier job
+        kept_0000100.<attempt>-<round>/                 committed, and set aside for another checkpoint of its step
+        unreadable_0000100.<attempt>-<round>/           could not be read, and was replaced by that round; never deleted
+        superseded/                                   what has made room for Megatron's writer, or was left by it
         standby_0000150.<attempt>-<round>/              committed outside the tracker; see `rename/untracked.py`
         standby_0000150.saving-<attempt>-<round>/       the same, while it is being written
         files_from_iter_0000050/                        what the user had put into a checkpoint that is deleted
@@ -16,6 +17,9 @@
     <non_persistent_local_ckpt_dir>/<node>/           local tier of one node
         iter_0000150.<attempt>-<round>/
             __<rank>_0.distcp  __<rank>_1.distcp  __<rank>.shard
+
+Megatron takes every entry `iter_*` of `save` for a checkpoint, so only committed ones have such a name. Before release
+0.12, `bad_0000100.1-0` was `iter_0000100.bad-1-0`, and likewise for the other three kinds.
 
 Entries with other names are never touched. A name that starts with `.trash-` is being deleted. For object stores,
 see `storage/commits/marker/layout.py`.
@@ -29,6 +33,11 @@ from ...protocol.checkpoints import SaveId
 from ...protocol.host.text import and_more
 
 TRACKER = "latest_checkpointed_iteration.txt"
+SUPERSEDED = "superseded"
+"""The directory in `save` into which the Megatron adapter moves checkpoints that are in the way."""
+NON_PERSISTENT = "non_persistent"
+WHOLE_STATE = "perdure_resume"
+"""The directories in `save` in which Megatron's writer may keep further checkpoints, with tracker files."""
 ORIGIN_FILE = "perdure_origin.json"
 """The Megatron adapter's record of how a checkpoint was saved."""
 MANIFEST = "manifest.json"
@@ -55,7 +64,8 @@ _OWN_ENTRIES = {
 }
 """What the top-level entries hold that perdure adds to a state. No user has written their names."""
 _UNTRACKED = "standby_"
-_SAVE = re.compile(r"iter_(\d{7,18})(?:\.(saving-|bad-|kept-|)([0-9a-f]{1,16})-(\d{1,9}))?")
+_SAVE = re.compile(r"iter_(\d{7,18})(?:\.(saving-|bad-|kept-|unreadable-|)([0-9a-f]{1,16})-(\d{1,9}))?")
+_OTHER_KIND = re.compile(r"\A(saving|bad|kept|unreadable)_(\d{7,18})\.([0-9a-f]{1,16})-(\d{1,9})\Z")
 
 
 def committed_name(step: int) -> str:
@@ -63,25 +73,38 @@ def committed_name(step: int) -> str:
 
 
 def _name(save: SaveId, kind: str) -> str:
-    return f"iter_{save.step:07d}.{kind}{save.attempt_id:x}-{save.round}"
+    return f"{kind}_{save.step:07d}.{save.attempt_id:x}-{save.round}"
+
+
+def earlier_name(name: str) -> str:
+    """Return the name that releases before 0.12 gave to the directory `name`, which may be the same."""
+    return _OTHER_KIND.sub(r"iter_\2.\1-\3-\4", name)
+
+
+def present_name(name: str) -> str:
+    """Return the name that this release gives to the directory `name`, which may be the same."""
+    found = _SAVE.fullmatch(name)
+    if found is None or not found[2]:
+        return name
+    return f"{found[2].removesuffix('-')}_{found[1]}.{found[3]}-{found[4]}"
 
 
 def saving_name(save: SaveId) -> str:
     """Return the name of a checkpoint's directory on the durable tier before the commit."""
-    return _name(save, "saving-")
+    return _name(save, "saving")
 
 
 def bad_name(save: SaveId) -> str:
-    return _name(save, "bad-")
+    return _name(save, "bad")
 
 
 def kept_name(save: SaveId) -> str:
-    return _name(save, "kept-")
+    return _name(save, "kept")
 
 
 def unreadable_name(successor: SaveId) -> str:
     """Return the name that an unreadable checkpoint, whose own ID may be unknown, gets when `successor` replaces it."""
-    return _name(successor, "unreadable-")
+    return _name(successor, "unreadable")
 
 
 def skipped_name(step: int) -> str:
@@ -99,7 +122,7 @@ def save_key(save: SaveId) -> str:
 
 def local_name(save: SaveId) -> str:
     """Return the name of a checkpoint's directory on the local tier."""
-    return _name(save, "")
+    return _name(save, "iter")
 
 
 def untracked_name(save: SaveId) -> str:
@@ -108,7 +131,7 @@ def untracked_name(save: SaveId) -> str:
 
 
 def untracked_saving_name(save: SaveId) -> str:
-    return _UNTRACKED + saving_name(save).removeprefix("iter_")
+    return f"{_UNTRACKED}{save.step:07d}.saving-{save.attempt_id:x}-{save.round}"
 
 
 def committed_step(name: str) -> int | None:
@@ -124,7 +147,7 @@ def committed_steps(names: Iterable[str]) -> list[int]:
 
 
 def _save(name: str, kind: str) -> SaveId | None:
-    found = _SAVE.fullmatch(name)
+    found = _SAVE.fullmatch(earlier_name(name))
     if found is None or found[3] is None or found[2] != kind:
         return None
     return SaveId(int(found[1]), int(found[3], 16), int(found[4]))

@@ -5,7 +5,7 @@ from collections.abc import Collection
 
 from ...protocol.host.files import is_leftover
 from .keep_mark import DELETING
-from .marks import KEEP, QUARANTINED, judgements_among
+from .marks import ABANDONED, KEEP, QUARANTINED, judgements_among
 from .names import BUNDLE, DCP_METADATA, MANIFEST, MCORE_METADATA
 from .side_files import is_side_file_copy
 
@@ -24,7 +24,8 @@ def contents_among(names: Collection[str]) -> list[str]:
 
 def others_among(names: Collection[str]) -> list[str]:
     """Return the entries of a job's checkpoint that perdure has not written."""
-    own = {*contents_among([*names, MANIFEST]), MCORE_METADATA, KEEP, QUARANTINED}  # even if the manifest is lost
+    contents = contents_among([*names, MANIFEST])  # even if the manifest is lost
+    own = {*contents, MCORE_METADATA, ABANDONED, KEEP, QUARANTINED}
     return [name for name in names if name not in own and not _is_temporary(name)]
 
 

@@ -18,6 +18,7 @@ from typing import NoReturn
 import msgspec
 from tqdm import tqdm
 
+from ...checkpoint_io.directory.abandonment import abandonment_notice
 from ...checkpoint_io.directory.catalog import files_of
 from ...checkpoint_io.directory.claim import live_owner
 from ...checkpoint_io.format.names import DCP_METADATA, MANIFEST, committed_name
@@ -42,8 +43,20 @@ from ..printing import CommandError, UsageError, print_note
 from . import exporting
 from .copying import copy, open_source, take_key
 from .keeping import keep_step, unkeep_step
-from .listing import Row, encode, implied_rows, read_rows, single_row, size, span, standby_rows, table
-from .pruning import chosen_for_step, delete, outdated
+from .listing import (
+    Row,
+    encode,
+    implied_rows,
+    read_rows,
+    replaced_rows,
+    single_row,
+    size,
+    span,
+    standby_rows,
+    steps_of,
+    table,
+)
+from .pruning import abandoned, chosen_for_step, delete, outdated
 from .verifying import verify, verify_directory
 
 ACTIONS = {
@@ -105,6 +118,11 @@ def add_arguments(parser: Parser) -> None:
         "--keep", type=whole_number, metavar="K", help="Keep the K newest complete checkpoints on each tier."
     )
     which.add_argument("--step", type=int, metavar="N", help="Delete only the checkpoints of step N.")
+    which.add_argument(
+        "--abandoned",
+        action="store_true",
+        help="Delete the checkpoints that a rollback has abandoned, including milestones and kept ones.",
+    )
     parsers["prune"].add_argument(
         "--save-retain-interval",
         type=positive_integer,
@@ -278,6 +296,7 @@ def do_list(args: argparse.Namespace, directories: TierDirectories) -> ExitCode:
     only_listed: list[Row] = []
     if directories.save is not None and args.step is None:
         only_listed = [*standby_rows(directories.save), *implied_rows(directories.save, directories.local)]
+        only_listed += replaced_rows(directories.save)
     show(select_rows(directories, args.step, trusts_large=args.step is None), args, directories, only_listed)
     return ExitCode.COMPLETED
 
@@ -336,7 +355,11 @@ def do_keep(args: argparse.Namespace, directories: TierDirectories) -> ExitCode:
 
 def do_prune(args: argparse.Namespace, directories: TierDirectories) -> ExitCode:
     rows = read_rows(directories.save, directories.local)
-    if args.step is None:
+    if args.abandoned:
+        if directories.save is None:
+            raise UsageError("only the directory of durable checkpoints records rollbacks; pass it with --save")
+        to_delete = abandoned(rows, directories.save)
+    elif args.step is None:
         to_delete = outdated(rows, args.keep, args.save_retain_interval or directories.retain_interval)
     else:
         to_delete, why = chosen_for_step(rows, args.step)
@@ -356,8 +379,8 @@ def do_prune(args: argparse.Namespace, directories: TierDirectories) -> ExitCode
     elif not args.yes:
         print_lines("nothing was deleted; add --yes to do it")
     foreign = sum(row.kind is FoundKind.FOREIGN for row in rows)
-    if foreign and args.step is None:
-        fix = "delete those by hand, or set most_recent_k for a Megatron job"
+    if foreign and args.keep is not None:
+        fix = "delete those by hand, or set checkpoint.most_recent_k in Megatron's options"
         print_lines(f"prune leaves the checkpoints that perdure's writer has not written, {foreign} here; {fix}")
     return ExitCode.FAILED if problems else ExitCode.COMPLETED
 
@@ -372,6 +395,8 @@ def do_copy(args: argparse.Namespace, directories: TierDirectories) -> ExitCode:
             f"step {args.step} has no committed checkpoint; {steps_of(read_rows(directories.save, None))}"
         )
     source = open_source(directory)
+    if notice := abandonment_notice(directory):
+        print_note("checkpoints", notice)
     if not args.force:
         refuse_owned([to], "copy to another directory")
     bar = byte_progress(total=source.manifest.nbytes)
@@ -415,6 +440,8 @@ def checkpoint_to_export(
             raise CommandError(
                 f"{directories.save} is a single checkpoint, and is not that of step {step}; leave out --step"
             )
+        if notice := abandonment_notice(directories.save):
+            print_note("checkpoints", notice)
         return nullcontext(exporting.committed(files_of(directories.save)))
     rows = select_rows(directories, step)
     newest = exporting.newest_row(rows)
@@ -433,7 +460,8 @@ def checkpoint_to_export(
         raise CommandError(f"the newer checkpoint {newer.name} is not usable ({newer.why}); {advice}")
     if step is None:
         exporting.refuse_diverged(row, rows)
-    print_lines(f"exporting step {row.step} from {row.name}")
+    state = ", which a rollback has abandoned" if row.is_abandoned else ""
+    print_lines(f"exporting step {row.step} from {row.name}{state}")
     return exporting.opened(row)
 
 
@@ -512,12 +540,6 @@ def select_rows(directories: TierDirectories, step: int | None, *, trusts_large:
         if row.step == step:
             raise CommandError(f"step {step} is only in the implied tier; pass --local {row.directory.parent.parent}")
     raise CommandError(f"step {step} is in neither tier; {steps_of(rows)}")
-
-
-def steps_of(rows: Iterable[Row]) -> str:
-    steps = sorted({row.step for row in rows if row.complete})
-    shown = ", ".join(map(str, steps[-10:]))
-    return f"complete steps: {'..., ' if len(steps) > 10 else ''}{shown}" if steps else "no step is complete"
 
 
 def bytes_to_read(row: Row) -> int:

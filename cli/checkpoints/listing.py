@@ -6,6 +6,7 @@ directories of several nodes. If each node has its own disk, only one node's sha
 
 import json
 import os
+import re
 from collections import Counter
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
@@ -18,7 +19,8 @@ from ...checkpoint_io.directory.catalog import scan_durable
 from ...checkpoint_io.directory.local_scan import scan_local
 from ...checkpoint_io.directory.private_listing import implied_directories
 from ...checkpoint_io.directory.training_file import IN_HOME, read_training
-from ...checkpoint_io.format.marks import ABANDONED, CERTIFIED
+from ...checkpoint_io.format.marks import CERTIFIED, KEEP, read_abandonment
+from ...checkpoint_io.format.names import SUPERSEDED
 from ...checkpoint_io.format.shards import read_manifest
 from ...checkpoint_io.format.sidecar import BadFormat
 from ...checkpoint_io.storage.commits.found import FoundKind, FoundSave, age_s
@@ -34,6 +36,8 @@ from ..printing import print_note
 HEADERS = ("step", "tier", "size", "complete", "verified", "certified", "world", "replicas", "age", "folder")
 NUMBERS = frozenset({"step", "size", "world", "replicas", "age"})
 """Columns that are aligned to the right."""
+_REPLACED = re.compile(r"(?P<kind>abandoned|replaced|kept|(kept\d+_)?iter)_(?P<step>\d{7,18})(_\d+)?")
+"""The names in `SUPERSEDED`. Those with `iter` are from releases before 0.12."""
 
 
 class Row(msgspec.Struct, kw_only=True):
@@ -106,6 +110,8 @@ class Row(msgspec.Struct, kw_only=True):
             if len(self.directories) > 1:
                 name += f" (+{len(self.directories) - 1})"
             return name
+        if directory.parent.name == SUPERSEDED:
+            return f"{SUPERSEDED}/{directory.name}"
         has_name = self.kind is FoundKind.COMMITTED and not self.found[0].set_aside
         if has_name or directory == self.final_name:
             return self.final_name.name
@@ -119,7 +125,8 @@ class Row(msgspec.Struct, kw_only=True):
     @property
     def roots(self) -> list[Location]:
         """The directories that contain the checkpoint's name, and that a job may own."""
-        return [checkpoint_at(directory).final_name(self.step).parent for directory in self.directories]
+        parents = [checkpoint_at(directory).final_name(self.step).parent for directory in self.directories]
+        return [parent.parent if parent.name == SUPERSEDED else parent for parent in parents]
 
     @property
     def directory(self) -> Location:
@@ -170,6 +177,25 @@ def standby_rows(save: Location) -> list[Row]:
     return rows
 
 
+def replaced_rows(save: Location) -> list[Row]:
+    """Return the abandoned checkpoints that the Megatron adapter has moved aside. They are only listed and pruned."""
+    rows: list[Row] = []
+    superseded = storage(save / SUPERSEDED).mounted_path()
+    if superseded is None:
+        return rows
+    for directory in sorted(superseded.glob("*")):
+        name = _REPLACED.fullmatch(directory.name)
+        if name is None or not directory.is_dir():
+            continue
+        if name["kind"] == "abandoned" or read_abandonment(directory) is not None:
+            is_kept = (directory / KEEP).exists()
+            found = FoundSave(
+                kind=FoundKind.FOREIGN, path=directory, step=int(name["step"]), complete=True, is_kept=is_kept
+            )
+            rows.append(replace(durable_row(found), is_abandoned=True))
+    return rows
+
+
 def implied_rows(save: Location, local: Path | None) -> list[Row]:
     """Return this machine's checkpoints in the implied tier of `save`, unless that is `local`. They are only listed."""
     rows: list[Row] = []
@@ -189,15 +215,16 @@ def mark_unused(rows: Iterable[Row], save: Location) -> None:
     divergences = {each.function: each for each in record.divergences} if record else {}
     for row in rows:
         row.divergence = divergences.get(row.found[0].function)
-        if row.kind is FoundKind.FOREIGN:
-            row.is_abandoned = (row.directory / ABANDONED).exists()
+        if row.tier is Tier.DURABLE and not row.found[0].unsure:
+            row.is_abandoned = read_abandonment(row.directory) is not None
         if row.save is None:
             continue
         is_own = record.owns(row.save.attempt_id) if record else training_id_of(row.save.attempt_id) == NO_ID
         if row.tier is Tier.LOCAL and not is_own:
             row.is_foreign = True
         elif record is not None:
-            row.is_abandoned = record.abandons(row.step, row.save.attempt_id, row.found[0].function)
+            if record.rollbacks:  # the marks follow the record, and may be behind it
+                row.is_abandoned = record.abandons(row.step, row.save.attempt_id, row.found[0].function)
             row.is_repetition = row.save.attempt_id in record.repeating
 
 
@@ -299,6 +326,12 @@ def measure(directory: Location) -> tuple[int, float]:
 # ---- output ---------------------------------------------------------------------------------------------------
 
 
+def steps_of(rows: Iterable[Row]) -> str:
+    steps = sorted({row.step for row in rows if row.complete})
+    shown = ", ".join(map(str, steps[-10:]))
+    return f"complete steps: {'..., ' if len(steps) > 10 else ''}{shown}" if steps else "no step is complete"
+
+
 def table(rows: Sequence[Row]) -> list[str]:
     """Format checkpoints as a table: a header line, then one line per checkpoint."""
     cells = [HEADERS, *map(cells_of, rows)]
@@ -370,6 +403,7 @@ def described(row: Row) -> dict[str, object]:
         "certified": row.certified,
         "kept": row.is_kept,
         "extra": row.is_extra,
+        "abandoned": row.is_abandoned,
         "problems": list(row.problems),
         "world_size": row.world_size or None,
         "replicas": row.replicas,

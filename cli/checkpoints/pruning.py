@@ -12,21 +12,29 @@ Rules:
 6. On the local tier these rules apply to each training. If `save` is given, only its own training is pruned.
 7. An extra checkpoint, such as a rescue or a final copy, never displaces a regular one.
 8. While the training's loss is not finite, each tier keeps its last good checkpoint, unless that step is given.
+9. `--abandoned` deletes what a rollback has abandoned, whatever its other marks and its writer, if the training has
+   another checkpoint.
 """
 
 from collections.abc import Sequence
 
 from ...checkpoint_io.directory.prune import prune
 from ...checkpoint_io.format.keep_mark import CheckpointKept, unkeep
+from ...checkpoint_io.format.marks import read_abandonment
+from ...checkpoint_io.format.names import SUPERSEDED, committed_name
 from ...checkpoint_io.format.shards import is_unsure, read_uncommitted
 from ...checkpoint_io.format.sidecar import BadFormat
 from ...checkpoint_io.storage.commits.found import FoundKind
 from ...checkpoint_io.storage.commits.rename.delete import delete_checkpoint
+from ...checkpoint_io.storage.commits.tracker import read_tracker
 from ...checkpoint_io.storage.location import Location, storage
 from ...protocol.checkpoints import Tier, is_milestone
+from ...protocol.host.text import first_few, shell_word, size
 from ...protocol.training import NO_ID, training_id_of
-from .listing import Row, last_good, left_behind
+from ..printing import CommandError
+from .listing import Row, last_good, left_behind, read_rows, replaced_rows
 
+STEPS_SHOWN = 20
 UNDER_WAY_S = 3600.0
 """An unfinished checkpoint that was modified within this many seconds may still be in progress."""
 
@@ -74,6 +82,30 @@ def last_good_steps(rows: Sequence[Row]) -> set[int]:
 def series_of(row: Row) -> tuple[int, int]:
     """Return the resilient function of a checkpoint and, on the local tier, the ID of its training."""
     return row.found[0].function, training_id_of(row.save.attempt_id) if row.save and row.tier is Tier.LOCAL else NO_ID
+
+
+def abandoned(rows: Sequence[Row], save: Location) -> list[Row]:
+    """Return what rule 9 deletes among `rows` and in `SUPERSEDED`. Raises CommandError, OSError."""
+    tracked = committed_name(read_tracker(save) or 0)  # a user may have edited that file, which Megatron then follows
+    chosen = [row for row in rows if row.is_abandoned and row.name != tracked]
+    chosen = [row for row in chosen if not any(found.is_uploaded for found in row.found)]
+    chosen += replaced_rows(save)
+    if chosen and not any(row.tier is Tier.DURABLE and row.complete and not row.is_abandoned for row in rows):
+        fix = "go back to one of them with `perdure rollback`, or delete them by hand"
+        raise CommandError(f"{save} has only abandoned checkpoints, so nothing was deleted: {fix}")
+    return chosen
+
+
+def describe_abandoned(save: Location) -> str | None:
+    """Return a line about the abandoned checkpoints in `save`, if it has any. Raises CommandError, OSError."""
+    rows = [row for row in abandoned(read_rows(save, None, trusts_large=True), save) if not unfinished(row)]
+    if not rows:
+        return None
+    rows.sort(key=lambda row: (not row.is_kept, row.step))
+    steps = [f"{row.step} (kept)" if row.is_kept else str(row.step) for row in rows]
+    total = size(sum(row.nbytes for row in rows))
+    command = f"perdure checkpoints prune --abandoned --save {shell_word(str(save))}"
+    return f"abandoned checkpoints ({total}): {first_few(steps, STEPS_SHOWN)}; to delete them, run `{command}`"
 
 
 def chosen_for_step(rows: Sequence[Row], step: int) -> tuple[list[Row], str]:
@@ -144,6 +176,10 @@ def _delete(row: Row, save: Location | None) -> list[str]:
         late: list[str] = []
         return prune(save, row.save, row.tier, warn=late.append) + late
     mounted = storage(row.directory).mounted_path()
+    if row.is_abandoned and row.tier is Tier.DURABLE and row.save is None:  # Megatron's, which is deleted whole
+        if row.directory.parent.name != SUPERSEDED and read_abandonment(row.directory) is None:
+            return [f"{row.name} was not deleted, because it has just been saved again"]
+        return storage(row.directory).delete()
     if row.tier is Tier.DURABLE and row.kind is not FoundKind.SAVING and mounted is not None:
         return delete_checkpoint(mounted, row.step)
     return [problem for directory in row.directories for problem in storage(directory).delete()]

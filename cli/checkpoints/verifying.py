@@ -4,18 +4,16 @@ from collections.abc import Iterator
 from contextlib import suppress
 from typing import NamedTuple
 
-import msgspec
-
 from ...checkpoint_io.directory.verify import verify_replicas, verify_save, verify_shard
 from ...checkpoint_io.format.extra_files import TRAIN_STATE
-from ...checkpoint_io.format.names import DCP_METADATA, ORIGIN_FILE
+from ...checkpoint_io.format.names import DCP_METADATA
+from ...checkpoint_io.format.origin import read_origin
 from ...checkpoint_io.format.overwritten import has_own_manifest
 from ...checkpoint_io.format.pieces import COMMON
 from ...checkpoint_io.format.shards import read_sidecar
 from ...checkpoint_io.format.sidecar import BadFormat, Sidecar
 from ...checkpoint_io.format.torch_records import (
     Crcs,
-    MetadataDigest,
     compare_file,
     metadata_damage,
     records_by_file,
@@ -23,7 +21,7 @@ from ...checkpoint_io.format.torch_records import (
 )
 from ...checkpoint_io.storage.commits.copy_source import Progress
 from ...checkpoint_io.storage.commits.found import FoundKind
-from ...checkpoint_io.storage.location import Location, storage
+from ...checkpoint_io.storage.location import Location
 from .listing import Row
 
 MEGATRONS_FILES = (COMMON, TRAIN_STATE)
@@ -35,12 +33,6 @@ class Verification(NamedTuple):
 
     problems: tuple[str, ...]
     has_checksums: bool = True
-
-
-class _Origin(msgspec.Struct):
-    """The part of `ORIGIN_FILE` that a verification needs."""
-
-    metadata: MetadataDigest | None = None
 
 
 def verify(row: Row, progress: Progress) -> None:
@@ -73,7 +65,7 @@ def verify_directory(directory: Location, progress: Progress) -> Verification:
 def verify_records(directory: Location, progress: Progress) -> Verification:
     """Check a checkpoint of Megatron's or torch's writer. The first problem in a file stands for all of them."""
     try:
-        if damage := _changed_metadata(directory):
+        if damage := metadata_damage(directory, read_origin(directory).metadata):
             return Verification((damage,))
         shards = records_by_file(directory)
         small_files = {name: whole_file(directory / name) for name in MEGATRONS_FILES if (directory / name).exists()}
@@ -91,17 +83,6 @@ def verify_records(directory: Location, progress: Progress) -> Verification:
         except OSError as error:
             problems.setdefault(name, f"{name}: {error}")
     return Verification(tuple(problems.values()), has_checksums)
-
-
-def _changed_metadata(directory: Location) -> str | None:
-    """Compare `DCP_METADATA` with its digest in the origin, as a job does before it resumes. Raises OSError."""
-    try:
-        origin = msgspec.json.decode(storage(directory / ORIGIN_FILE).read_limited(), type=_Origin)
-    except FileNotFoundError:
-        return None
-    except (ValueError, msgspec.DecodeError) as error:
-        return f"{ORIGIN_FILE} is corrupt: {error}"
-    return metadata_damage(directory, origin.metadata)
 
 
 def committed_problems(directory: Location, progress: Progress) -> Iterator[str]:

@@ -65,4 +65,4 @@ def finished(job: Job, folder: Path) -> None:
 
 def is_later(name: str, step: int) -> bool:
     """Whether `name` is an incomplete checkpoint of a step later than `step`."""
-    return ".saving-" in name and int(name[5:].partition(".")[0]) > step
+    return name.startswith("saving_") and int(name.removeprefix("saving_").partition(".")[0]) > step

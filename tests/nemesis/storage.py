@@ -132,7 +132,11 @@ class DurableDisk(Disk):
 
     def find_checkpoint(self, step: int) -> str | None:
         """Return the location of a checkpoint of `step`, preferring one that is to be kept."""
-        folders = [marker.parent for marker in sorted(self.path.glob(f"*/iter_{step:07}*/KEEP"))]
+        folders = [
+            marker.parent
+            for marker in sorted(self.path.glob(f"*/*_{step:07}*/KEEP"))
+            if marker.parent.name.startswith(("iter_", "kept_"))
+        ]
         folders += self.path.glob(f"*/iter_{step:07}")
         return next(map(str, folders), None)
 

@@ -5,7 +5,6 @@ to the rank (`worker_runtime/rank/commands/chaos.py`).
 """
 
 import os
-import re
 import resource
 import signal
 from contextlib import suppress
@@ -31,10 +30,6 @@ WRITER = "perdure.checkpoint_io.writer"
 
 SLOW_S = (0.08, 0.02)
 """A slow rank is alternately stopped and continued for these durations."""
-
-
-UNUSED = re.compile(r"\.(saving|bad)-")
-"""Matches incomplete and quarantined checkpoint directories, which are never resumed from."""
 
 
 class InjectionError(Exception):
@@ -143,9 +138,7 @@ def flip_bit(settings: Settings, node: str, draw: int) -> str:
     if save is None and local is None and settings.save is not None:
         raise InjectionError("bits are flipped only in directories, not in an object store")
     directories = [Path(directory) for directory in (save, f"{local}/{node}" if local else None) if directory]
-    checkpoints = [
-        save for directory in directories for save in directory.glob("iter_*") if not UNUSED.search(save.name)
-    ]
+    checkpoints = [save for directory in directories for save in directory.glob("iter_*")]
     for save in sorted(checkpoints, key=lambda save: save.name, reverse=True):
         files = sorted(file for file in save.glob("__*_0.distcp") if file.stat().st_size)
         if files:

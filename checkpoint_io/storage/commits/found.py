@@ -37,7 +37,7 @@ _DENIED = (errno.EACCES, errno.EPERM, errno.ENOMEDIUM, errno.EKEYREJECTED)
 
 class FoundKind(str, Enum):
     COMMITTED = "committed"
-    """A committed checkpoint: `iter_N` or `iter_N.kept-*` on the durable tier, written by perdure."""
+    """A committed checkpoint: `iter_N` or `kept_N.*` on the durable tier, written by perdure."""
     SAVING = "saving"
     """A checkpoint on the durable tier that is being written, or was left unfinished."""
     FOREIGN = "foreign"

@@ -1,4 +1,4 @@
-"""Bounds the quarantined and damaged checkpoints that newer ones have replaced (`iter_N.bad-*`).
+"""Bounds the quarantined and damaged checkpoints that newer ones have replaced (`bad_N.*`).
 
 They are kept only for diagnosis, and each is as large as any checkpoint. The limit is applied to the directory, so it
 holds across attempts and jobs. An intact checkpoint that was replaced after a rollback has the same kind of name, but

@@ -1,12 +1,12 @@
 """The tracker file, `latest_checkpointed_iteration.txt`, in which Megatron looks up the newest usable checkpoint."""
 
-from collections.abc import Container
 from contextlib import suppress
 
 from ....protocol.checkpoints import SaveId, abandoned_by_rollback
 from ....protocol.host.limited_reads import FileTooLarge
+from ....protocol.training import TrainingRecord
 from ...format.extra_files import TRAIN_STATE, TRAIN_STATE_TRACKER
-from ...format.marks import RESUME_ONLY
+from ...format.marks import RESUME_ONLY, read_abandonment
 from ...format.names import TRACKER, committed_name, committed_steps
 from ...format.shards import save_id_in
 from ..interface import Guard, unguarded
@@ -30,12 +30,16 @@ def read_tracker(root: Location) -> int | None:
 
 
 def point_tracker(
-    store: CheckpointStore, *, good: SaveId | None = None, repeating: Container[int] = (), guard: Guard = unguarded
+    store: CheckpointStore,
+    *,
+    good: SaveId | None = None,
+    record: TrainingRecord | None = None,
+    guard: Guard = unguarded,
 ) -> None:
     """Point `latest_checkpointed_iteration.txt` at the newest usable checkpoint. Raises OSError.
 
     good: a committed checkpoint that has just been verified, and is not read again.
-    repeating: `TrainingRecord.repeating`.
+    record: that of the directory's training.
 
     Other processes may update the file concurrently, so it is checked again after each write. If a process is killed in
     between, the file may name an older usable checkpoint until the next call.
@@ -43,7 +47,7 @@ def point_tracker(
     root = store.root
     for _ in range(_WRITES):
         tracked = read_tracker(root)
-        newest = newest_usable_step(store, good=good, tracked=tracked, repeating=repeating)
+        newest = newest_usable_step(store, good=good, tracked=tracked, record=record)
         if newest is None:
             return
         has_copied = copy_train_state(root, newest, guard)
@@ -70,6 +74,19 @@ def untrack_only_checkpoint(root: Location, save: SaveId, guard: Guard = unguard
     return True
 
 
+def point_trackers(root: Location, step: int) -> None:
+    """Make all of Megatron's tracker files name `step`. Raises OSError."""
+    if not copy_train_state(root, step) and not (root / committed_name(step) / TRAIN_STATE).exists():
+        (root / TRAIN_STATE_TRACKER).unlink(missing_ok=True)  # an older Megatron-LM has written that checkpoint
+    storage(root / TRACKER).write(str(step).encode())
+    storage(root).sync()
+
+
+def remove_trackers(root: Location, suffix: str = "") -> None:
+    for name in (TRACKER, TRAIN_STATE_TRACKER):
+        (root / (name + suffix)).unlink(missing_ok=True)
+
+
 def copy_train_state(root: Location, step: int, guard: Guard = unguarded) -> bool:
     """Point Megatron Bridge's own tracker file at `step`, if Bridge has saved that step. Return whether it changed."""
     tracker = root / TRAIN_STATE_TRACKER
@@ -85,21 +102,27 @@ def copy_train_state(root: Location, step: int, guard: Guard = unguarded) -> boo
 
 
 def newest_usable_step(
-    store: CheckpointStore, *, good: SaveId | None = None, tracked: int | None = None, repeating: Container[int] = ()
+    store: CheckpointStore,
+    *,
+    good: SaveId | None = None,
+    tracked: int | None = None,
+    record: TrainingRecord | None = None,
 ) -> int | None:
-    """Return the highest usable committed step, passing over checkpoints that a later job has rolled back from.
+    """Return the highest usable committed step, passing over the checkpoints that a rollback has abandoned.
 
     One with the mark RESUME_ONLY counts only if the branch has no other. Checkpoints of `dcp.save` count. Only as many
     checkpoints as necessary are inspected.
 
     good: a committed checkpoint that is known to be usable, and is not read again.
     tracked: the step that was the newest before `good` was committed.
-    repeating: `TrainingRecord.repeating`.
+    record: that of the directory's training.
 
     Raises OSError, including when a newer checkpoint is temporarily unreadable.
     """
     steps = committed_steps(storage(store.root).names())
     known: dict[int, SaveId] = {}
+    if good is not None and record is not None and record.abandons(good.step, good.attempt_id):
+        good = None  # a job has committed what an earlier one had left unfinished
     if good is not None and (store.committed_directory(good) / RESUME_ONLY).exists():
         # The script's checkpoint is older. If the tracker file names it, the earlier ones need not be read.
         if tracked is not None and tracked < good.step and tracked in steps:
@@ -110,10 +133,10 @@ def newest_usable_step(
         steps = [step for step in steps if step >= good.step or step == tracked]
         known[good.step] = good
     saves = {step: known.get(step) or save_id_in(store.root / committed_name(step)) for step in steps}
-    abandoned = abandoned_by_rollback((save for save in saves.values() if save is not None), repeating=repeating)
+    abandoned = _abandoned_steps(store.root, saves, record)
     passed_over: list[int] = []
-    for step in sorted(steps, key=lambda step: (saves[step] not in abandoned, step), reverse=True):
-        if passed_over and saves[step] in abandoned:
+    for step in sorted(steps, key=lambda step: (step not in abandoned, step), reverse=True):
+        if passed_over and step in abandoned:
             break
         if step in known:
             return step
@@ -124,6 +147,22 @@ def newest_usable_step(
             return step
         passed_over.append(step)
     return max(passed_over, default=None)
+
+
+def _abandoned_steps(root: Location, saves: dict[int, SaveId | None], record: TrainingRecord | None) -> set[int]:
+    """saves: the ID of each step's checkpoint, or None if it is not perdure's."""
+    abandoned: set[int] = set()
+    remaining: list[SaveId] = []
+    for step, save in saves.items():
+        if save is None:
+            if read_abandonment(root / committed_name(step)) is not None:
+                abandoned.add(step)
+        elif record is not None and record.abandons(step, save.attempt_id):
+            abandoned.add(step)
+        else:
+            remaining.append(save)
+    unrecorded = abandoned_by_rollback(remaining, repeating=record.repeating if record else ())
+    return abandoned | {save.step for save in unrecorded}
 
 
 def _inspect_usable(store: CheckpointStore, step: int) -> FoundSave | None:

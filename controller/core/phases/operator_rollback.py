@@ -5,14 +5,14 @@ Rules:
    too old for the ledger, and while the ranks read its bytes.
 2. The attempt continues with a new ID, so the result is that of a requeue with `ckpt_step`
    (`saves/resume/rollback.py`). The rollback takes effect when the ranks have finished a step, because only that proves
-   that the trainer can use the checkpoint. It is undone if the checkpoint is lost before that, or may have caused a
-   failure.
+   that the trainer can use the checkpoint. It is undone if the checkpoint is lost before that, may have caused a
+   failure, or if that step is late.
 3. The present step is saved first, as by `perdure checkpoint --keep`, if the job can do that. The rollback is refused
    if that write fails. Later checkpoints are abandoned, not deleted, and a rollback to one returns to its branch.
 4. The steps after the checkpoint count as progress again.
 5. Earlier requests and planned restarts finish first.
 6. The next round begins only when all ranks have left the abandoned one, or have been killed after `barrier_timeout`.
-7. The command succeeds once a later attempt would follow the rollback: a scan has found the record in the home. Later
+7. The command succeeds once a later attempt would follow the rollback: the home shows its record and marks. Later
    attempts may reach neither a former directory nor the local tier, so a rollback to a checkpoint there takes effect
    only once a new checkpoint is stored.
 8. If Megatron writes the durable checkpoints, the ledger lacks them. The ranks then find the checkpoint by its step, as
@@ -50,6 +50,8 @@ SLOWEST_READ = 10_000_000
 """The bytes per second and rank that the deadlines allow for, beside their timeouts. All ranks share the storage."""
 SLOWEST_SKIP_S = 10.0
 """The seconds that the deadline allows for each skipped step, whose batch the ranks still read."""
+SLOWDOWN = 2.0
+"""The deadline allows for a set-up and a first step that take this many times as long as the longest so far."""
 
 
 def advance(job: JobState, pending: PendingRequest) -> bool:
@@ -188,16 +190,14 @@ def _is_scanning(job: JobState, pending: PendingRequest) -> bool:
     return operator.search is not None
 
 
-def _late_scan(job: JobState, pending: PendingRequest) -> str:
-    return f"no agent has scanned {job.settings.save} within {pending.limit_s:g} s (save_timeout)"
-
-
 def _search(job: JobState, pending: PendingRequest, usable: list[CheckpointRecord]) -> bool:
     wanted = pending.request.step
     if _is_scanning(job, pending):
         if job.now < pending.until:
             return False
-        return job.conclude(pending, _late_scan(job, pending))
+        return job.conclude(
+            pending, f"no agent has scanned {job.settings.save} within {pending.limit_s:g} s (save_timeout)"
+        )
     nearest = sorted({record.step for record in usable}, key=lambda step: (abs(step - wanted), step))
     others = "the job has none"
     if nearest:
@@ -230,7 +230,9 @@ def _roll_back(job: JobState, pending: PendingRequest, base: CheckpointRecord | 
     pending.first_save = SaveId(step, job.attempt_id, next_round)
     pending.move_to(RequestPhase.RESTARTING)
     skip_s = SLOWEST_SKIP_S * (failed_step.next_step(job, step) - step - 1)
-    pending.wait(job.now, job.settings.barrier_timeout + job.settings.startup_timeout + read_s + skip_s)
+    start_s = job.settings.barrier_timeout + job.settings.startup_timeout
+    known_s = training.longest_first_step_s + (training.record.longest_setup_s if training.record else 0.0)
+    pending.wait(job.now, start_s + read_s + skip_s + SLOWDOWN * known_s)
     job.log(RollbackEvent(f"{pending.title}: abandoning all steps after step {step}", step=step))
     job.touch_all()
 
@@ -262,7 +264,7 @@ def _renew_attempt_id(job: JobState, step: int, base_attempt_id: int, *, is_fram
     training.record = replace(
         training.record, attempt_ids=(*training.record.attempt_ids, job.attempt_id), revision=0, pending=made
     )
-    training.rollbacks = rollback.take_effect(training.record).rollbacks
+    training.rollbacks = training.record.with_rollback_in_effect().rollbacks
     training.is_rollback_done = True
 
 
@@ -290,18 +292,22 @@ def _follow_round(job: JobState, pending: PendingRequest) -> bool:
     if has_begun and job.phase in IN_THE_FUNCTION and round.orders.question is None:
         requested_steps.put_question(job, StepQuestion(0, after_step=first.step))
     has_trained = round.index >= first.round and _has_trained(job)
-    if not has_trained and job.phase not in ENDING and job.now < pending.until:
+    if not has_trained and job.phase is not JobPhase.ENDED and job.now < pending.until:
         return False
     round.orders.question = None
     job.touch_all()
     if has_trained:
         _take_effect(job, pending)
         return True
-    why = f"the ranks have finished no step within {pending.limit_s:g} s (see {job.recommended('status')})"
     if job.phase in ENDING:
-        why = "it is ending before the ranks have finished a step"
-    risk = "a later job follows the rollback only if this one saves a step"
-    return job.conclude(pending, f"the job has gone back to step {first.step}, but {why}; {risk}")
+        why = f"the job has ended before it has finished a step after step {first.step}"
+        return job.conclude(pending, f"{why}, so nothing is abandoned; to go back without a job, pass --save")
+    if round.index >= first.round and job.phase in IN_THE_FUNCTION:
+        job.stop.planned = pending.title
+        job.training.first_round = round.index + 1
+        planned_restart.leave_round(job)
+    why = f"the ranks have finished no step within {pending.limit_s:g} s (barrier_timeout and startup_timeout)"
+    return rollback.undo(job, pending, why)
 
 
 def _has_trained(job: JobState) -> bool:
@@ -338,11 +344,11 @@ def _take_effect(job: JobState, pending: PendingRequest) -> None:
         pending.move_to(RequestPhase.QUEUED)
     else:
         if record is not None:
-            job.training.revise(rollback.take_effect(record))
+            unrecorded = job.training.unrecorded_rollback
+            unmarked_until = None if unrecorded is None else unrecorded.former_step
+            job.training.revise(record.with_rollback_in_effect(), unmarked_until=unmarked_until)
         pending.move_to(RequestPhase.RECORDING)
     pending.wait(job.now, job.settings.save_timeout)
-    pending.scan = None
-    job.operator.search = None
 
 
 def undo_if_to_blame(job: JobState, blame: RootCause) -> bool:
@@ -362,23 +368,22 @@ def undo_if_to_blame(job: JobState, blame: RootCause) -> bool:
 
 
 def _confirm_record(job: JobState, pending: PendingRequest) -> bool:
-    """Conclude the rollback once a scan has shown whether a later attempt would follow it."""
+    """Conclude the rollback once the home shows it, so that any later job would follow it."""
     has_ended = job.phase is JobPhase.ENDED
     awaits_ranks = job.training.unrecorded_rollback is not None
-    if (awaits_ranks or _is_scanning(job, pending)) and job.now < pending.until and not has_ended:
+    is_only_frameworks = job.training.framework_rollback is not None and job.settings.save is None
+    is_stored = is_only_frameworks or job.training.stored_attempt_id == job.attempt_id
+    if (awaits_ranks or not is_stored) and job.now < pending.until and not has_ended:
         return False
     has_committed = any(record.ours and record.durable_is_good for record in job.saves.records.values())
-    is_only_frameworks = job.training.framework_rollback is not None and job.settings.save is None
-    if not awaits_ranks and (has_committed or is_only_frameworks or job.training.stored_attempt_id == job.attempt_id):
+    if not awaits_ranks and (is_stored or has_committed):
         return job.conclude(pending, text=pending.changes)
     if has_ended:
         why = "the job has ended meanwhile"
     elif awaits_ranks:
         why = f"the ranks have not recorded that in the framework's directory within {pending.limit_s:g} s"
-    elif job.operator.search is None:
-        why = f"{job.settings.save} has not stored the rollback"
     else:
-        why = _late_scan(job, pending)
+        why = f"{job.settings.save} has not stored the rollback within {pending.limit_s:g} s (save_timeout)"
     risk = "Until a checkpoint is committed, a requeue may undo it"
     return job.conclude(pending, f"{pending.changes}, but {why}. {risk}")
 

@@ -99,6 +99,8 @@ def take(job: JobState, agent: AgentRecord, reports: tuple[SaveReport, ...], *, 
                 retention.found_kept(job, report)
             case SaveEvent.UNMARKED:
                 retention.found_unmarked(job, report)
+            case SaveEvent.ROLLED_BACK:
+                job.training.stored_attempt_id = max(job.training.stored_attempt_id, report.save.attempt_id)
             case SaveEvent.STARTED:
                 _started(job, report)
     # Forgetting scans all records, so it runs once per new checkpoint and not once per shard.
@@ -642,7 +644,7 @@ def _log_if_last_of_function(job: JobState, record: CheckpointRecord, replaced: 
     if function == record.function or any(other.durable_is_good and other.age > replaced.age for other in others):
         return
     text = f"{record.save} of function {record.function} takes the name of the last checkpoint of function {function}"
-    job.log(NameTakenEvent(f"{text}, which is kept as iter_{record.step:07d}.kept-*", step=record.step))
+    job.log(NameTakenEvent(f"{text}, which is kept as kept_{record.step:07d}.*", step=record.step))
 
 
 def _keeps_name(job: JobState, committed: CheckpointRecord, other: CheckpointRecord) -> bool:

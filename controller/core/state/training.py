@@ -83,7 +83,7 @@ class TrainingState(msgspec.Struct):
     first_round: int = 0
     """The first round with the current attempt ID."""
     stored_attempt_id: int = 0
-    """The attempt ID of the record that the latest search has found in the home; 0 if its rollback is pending."""
+    """The attempt ID of the latest rollback that the home shows, according to a checkpoint daemon."""
     scans: dict[str | None, TrainingScan] = {}
     """The latest scan of each home. A script may change the home after the first scan."""
     on_nodes: set[TrainingRecord] = set()

@@ -24,7 +24,10 @@ from ....checkpoint_io.format.names import (
     DCP_METADATA,
     MANIFEST,
     MCORE_METADATA,
+    NON_PERSISTENT,
+    SUPERSEDED,
     TRACKER,
+    WHOLE_STATE,
     committed_name,
     committed_steps,
     sidecar_name,
@@ -40,9 +43,9 @@ from ....checkpoint_io.format.torch_records import (
     records_by_file,
     whole_file,
 )
-from ....checkpoint_io.storage.commits.tracker import copy_train_state, read_tracker
+from ....checkpoint_io.storage.commits.tracker import read_tracker
 from ....protocol.checkpoints import is_milestone
-from ....protocol.host.files import sync_directory, write_atomic
+from ....protocol.host.files import sync_directory
 from ....protocol.host.limited_reads import FileTooLarge, read_limited
 from ....protocol.patching.patches import imported_value
 from ....worker_runtime.training.boundary.files import is_url, remove
@@ -58,19 +61,18 @@ LOAD_FAILED = ".perdure-load-failed"
 """Marks a checkpoint whose contents are verified before it is loaded again."""
 RANK_PREFIX = "mp_rank_"
 """In Megatron-LM's format `torch`, each model-parallel rank has a directory whose name begins like this."""
-SUPERSEDED = "superseded"
 RELEASE = "release"
 """The name of a checkpoint that has only weights."""
 
 
 def non_persistent_root(config: CheckpointOptions) -> str:
     """Return the directory of the global non-persistent checkpoints, given Megatron's checkpoint options."""
-    return config.non_persistent_global_ckpt_dir or os.path.join(str(config.save), "non_persistent")
+    return config.non_persistent_global_ckpt_dir or os.path.join(str(config.save), NON_PERSISTENT)
 
 
 def whole_root(config: CheckpointOptions) -> str:
     """Return the directory for the whole state, which the checkpoints in `save` may lack (`whole_checkpoint.py`)."""
-    return os.path.join(str(config.save), "perdure_resume")
+    return os.path.join(str(config.save), WHOLE_STATE)
 
 
 def save_roots(config: CheckpointOptions) -> list[str]:
@@ -153,18 +155,6 @@ def tracker_digest(root: Path) -> str:
         with suppress(FileNotFoundError, FileTooLarge):
             facts += [read_limited(path), int(path.stat().st_mtime)]
     return hashlib.sha256(repr(facts).encode()).hexdigest()[:16]
-
-
-def point_trackers(root: Path, step: int) -> None:
-    if not copy_train_state(root, step) and not (root / committed_name(step) / TRAIN_STATE).exists():
-        (root / TRAIN_STATE_TRACKER).unlink(missing_ok=True)  # an older Megatron-LM has written that checkpoint
-    write_atomic(root / TRACKER, str(step).encode())
-    sync_directory(root)
-
-
-def remove_trackers(root: Path, suffix: str = "") -> None:
-    for name in (TRACKER, TRAIN_STATE_TRACKER):
-        (root / (name + suffix)).unlink(missing_ok=True)
 
 
 def is_perdures(checkpoint: Path) -> bool:
@@ -340,6 +330,11 @@ def beyond_most_recent(
     return list(filterfalse(is_kept, older))
 
 
+def without_plain(checkpoints: Iterable[Path]) -> list[Path]:
+    """Leave out the checkpoints that Megatron has written without perdure."""
+    return [path for path in checkpoints if (path / ORIGIN_FILE).exists() or is_perdures(path)]
+
+
 def counted_steps(root: Path, newest: int, every: int = 1) -> list[int]:
     """Return the steps that count towards `most_recent_k`, highest first; see `beyond_most_recent`."""
     counted: list[int] = []
@@ -394,13 +389,13 @@ def megatrons_steps_after(root: Path, step: int) -> list[int]:
 def set_aside(root: Path, step: int, retain_interval: int | None) -> Path:
     """Move a checkpoint that Megatron would overwrite into a subdirectory, and return its new path.
 
-    It replaces an earlier one of its step there, unless that is kept, or a multiple of `retain_interval`.
+    It replaces an earlier one of its step there, unless that is kept, or a multiple of `retain_interval`. Bridge 0.6
+    would count any `iter_N` there.
     """
-    checkpoint = root / committed_name(step)
-    target = root / SUPERSEDED / checkpoint.name
+    target = root / SUPERSEDED / f"replaced_{step:07d}"
     target.parent.mkdir(exist_ok=True)
     if is_kept(target) or (is_milestone(step, retain_interval) and target.exists()):
-        names = (f"kept{number}_{checkpoint.name}" for number in count(1))
+        names = (f"kept_{step:07d}_{number}" for number in count(1))
         target.rename(next(filterfalse(os.path.lexists, map(target.with_name, names))))
     remove(target)
-    return checkpoint.rename(target)
+    return (root / committed_name(step)).rename(target)

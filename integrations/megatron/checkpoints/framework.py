@@ -40,6 +40,17 @@ class Framework(ABC):
     """That option, as the user writes it."""
     unsaved_state: str | None = None
     """What only the framework's own save stores, if that turns out during the set-up."""
+    scripts_most_recent_k: int | None = None
+    scripts_retain_interval: int | None = None
+    """These options as the script has set them, before the job's settings have replaced them."""
+
+    @property
+    def spares_plain_checkpoints(self) -> bool:
+        """Whether retention follows perdure's settings, and so leaves what was written without perdure."""
+        count = getattr(self.config.checkpoint, "most_recent_k", None) or 0
+        if count > 0:
+            return count != self.scripts_most_recent_k
+        return self.scripts_retain_interval is None
 
     @property
     @abstractmethod

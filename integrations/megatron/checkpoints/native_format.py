@@ -8,16 +8,20 @@ to the tracked step that no rollback has abandoned.
 from collections.abc import Callable, Mapping
 from functools import partial
 from itertools import groupby
+from math import inf
 from pathlib import Path
 from typing import Any
 
 from msgspec.structs import replace
 
+from ....checkpoint_io.directory.training_file import record_in
 from ....checkpoint_io.format.extra_files import TRAIN_STATE_TRACKER
 from ....checkpoint_io.format.names import DCP_METADATA, TRACKER, committed_name
 from ....checkpoint_io.format.torch_records import metadata_digest
+from ....checkpoint_io.storage.commits.tracker import point_trackers
 from ....protocol.host.files import sync_directory
 from ....protocol.host.paths import is_same_directory
+from ....protocol.training import start_time_of
 from ....worker_runtime import Round
 from ....worker_runtime.training.boundary.checkpoint_choice import Candidate, NativeCheckpointFormat, Relation
 from ....worker_runtime.training.boundary.files import is_url, sync
@@ -29,7 +33,6 @@ from .directory import (
     has_unlisted_files,
     is_abandoned,
     is_perdures,
-    point_trackers,
     read_origin,
     save_roots,
     steps_in,
@@ -37,7 +40,7 @@ from .directory import (
     visible_damage,
 )
 from .origin import ORIGIN_FILE, Origin, ResumeCandidate
-from .resume.load_decision import as_candidate, is_own
+from .resume.load_decision import as_candidate, is_own, order_of
 from .writer_choice import has_foreign_manager
 
 UNCOMMITTED = ".uncommitted"
@@ -97,8 +100,18 @@ class MegatronFormat(NativeCheckpointFormat[ResumeCandidate]):
                 if self._restores:
                     return None
             if self._looks_intact(checkpoint):
-                return checkpoint.with_origin(read_origin(checkpoint.path))
+                checkpoint = checkpoint.with_origin(read_origin(checkpoint.path))
+                return None if self._predates_rollback(checkpoint) else checkpoint
         return None
+
+    def _predates_rollback(self, checkpoint: ResumeCandidate) -> bool:
+        """Whether a rollback without a job has abandoned a checkpoint outside `save`, where it could mark nothing."""
+        save = Path(str(self._config.save))
+        record = None if Path(checkpoint.root).is_relative_to(save) else record_in(save)
+        if record is None:
+            return False
+        began, *_ = order_of(checkpoint.origin or Origin()) or (inf,)
+        return any(began < start_time_of(each.attempt_id) and checkpoint.step > each.step for each in record.rollbacks)
 
     def _offered_steps(self, root: str) -> list[int]:
         if self._base is not None:

@@ -2,15 +2,14 @@
 
 from pathlib import Path
 
-from ....checkpoint_io.directory.training_file import IN_HOME, read_training
-from ....checkpoint_io.format.sidecar import BadFormat
+from ....checkpoint_io.directory.training_file import record_in
 from ....worker_runtime.training.runtime_notes import SkipRange
 
 
 def recorded_ranges(save: str) -> tuple[SkipRange, ...]:
     """Return the ranges in the training's record in `save`. A record that cannot be read ends no such job."""
     try:
-        found = read_training(Path(save, IN_HOME))
-    except (BadFormat, OSError):
+        record = record_in(Path(save))
+    except OSError:
         return ()
-    return () if found is None else found.training.skip_ranges
+    return () if record is None else record.skip_ranges

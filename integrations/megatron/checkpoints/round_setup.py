@@ -158,6 +158,8 @@ class CallCheckpoints:
         self._choice = choice
         self._save = checkpoint.save
         self._load = checkpoint.load
+        self._most_recent_k = getattr(checkpoint, "most_recent_k", None)
+        self._retain_interval = getattr(checkpoint, "save_retain_interval", None)
         self._earlier = [jobs_path(save) for save in self._saves]
         CallCheckpoints._job_save = jobs_path(self._job_save)
         self._saves.append(self._save)
@@ -237,6 +239,8 @@ class CallCheckpoints:
         if is_same_directory(round.settings.save, self._job_save):  # that setting is not the launcher's
             checkpoint.save = self._save
             checkpoint.load = self._load
+        framework.scripts_most_recent_k = self._most_recent_k
+        framework.scripts_retain_interval = self._retain_interval
         has_local = checkpoint.non_persistent_ckpt_type == "local"
         if not checkpoint.save and not has_local:
             declare_limits(round, checkpoint, {}, saves_itself=True)

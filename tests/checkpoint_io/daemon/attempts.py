@@ -59,7 +59,7 @@ class Attempt(SavingHarness):
     def obey(self):
         async def store():
             async with trio.open_nursery() as nursery:
-                keeper = training.TrainingKeeper(self.daemon, nursery, lambda tier: None, print)
+                keeper = training.TrainingKeeper(self.daemon, nursery, lambda tier: None, print, print)
                 keeper.order(self.orders("n0"))
                 await keeper.finish()
 

@@ -201,7 +201,7 @@ def test_an_old_checkpoint_whose_deletion_was_interrupted_is_not_committed_again
 
 def test_an_outage_does_not_hide_the_newest_uncommitted_checkpoint(tmp_path, add, monkeypatch):
     written_save(tmp_path, SaveId(2, 7, 0))
-    fail_reads(monkeypatch, ".saving-", errno.EIO)
+    fail_reads(monkeypatch, "saving_", errno.EIO)
     with pytest.raises(OSError, match="Input/output"):
         scanned(tmp_path)
     add(tmp_path, [3])
@@ -252,7 +252,7 @@ def test_a_skipped_checkpoint_outlives_a_new_save_of_its_step_and_retention(tmp_
     for attempt_id in (7, 8):
         checkpoint_store(tmp_path).delete(SaveId(3, attempt_id, 0), lambda: None)
     assert usable(tmp_path) == [1, 2]
-    (kept,) = tmp_path.glob(f"*{committed_name(3)}*")
+    (kept,) = tmp_path.glob("*_0000003*")
     assert sorted(os.listdir(kept)) == names
 
 

@@ -40,4 +40,4 @@ def test_a_damaged_shard_is_reported_and_not_copied(tmp_path):
     flip_bit(folder / data_name(0, 0), 80)
     with daemon_in(tmp_path) as daemon:
         assert [report.event for report in copy(daemon, 0)] == [SaveEvent.BAD, SaveEvent.FAILED]
-    assert not list((tmp_path / "save").glob("iter_*/*"))
+    assert not list((tmp_path / "save").glob("*/*"))

@@ -29,7 +29,7 @@ def full_home():
 
     async def store(job):
         async with trio.open_nursery() as nursery:
-            keeper = training.TrainingKeeper(job.daemon, nursery, lambda tier: None, print)
+            keeper = training.TrainingKeeper(job.daemon, nursery, lambda tier: None, print, print)
             keeper.order(job.orders("n0"))
             await keeper.finish()
             nursery.cancel_scope.cancel()

@@ -96,7 +96,7 @@ def test_other_entries_are_classified(tmp_path: Path) -> None:
     (tmp_path / "iter_00000500").mkdir()
     (tmp_path / "iter_0000600.old").mkdir()
     (tmp_path / ".trash-12-iter_0000001").mkdir()
-    (tmp_path / "iter_0000050.bad-5-0").mkdir()
+    (tmp_path / "bad_0000050.5-0").mkdir()
     (tmp_path / "runs").mkdir()
     os.symlink("nowhere", tmp_path / "iter_0000700")
     written_save(tmp_path, SaveId(200, 5, 1))
@@ -108,8 +108,8 @@ def test_other_entries_are_classified(tmp_path: Path) -> None:
         "iter_00000500": (FoundKind.OTHER, "not a name that perdure uses"),
         "iter_0000600.old": (FoundKind.OTHER, "not a name that perdure uses"),
         ".trash-12-iter_0000001": (FoundKind.OTHER, "is being deleted"),
-        "iter_0000050.bad-5-0": (FoundKind.OTHER, "found bad, and replaced"),
-        "iter_0000200.saving-5-1": (FoundKind.SAVING, "not committed: it is being written, or was left unfinished"),
+        "bad_0000050.5-0": (FoundKind.OTHER, "found bad, and replaced"),
+        "saving_0000200.5-1": (FoundKind.SAVING, "not committed: it is being written, or was left unfinished"),
     }
     assert "Not a directory" in reported["iter_0000400"][1]
     assert reports_of(scan_durable(tmp_path)) == ()

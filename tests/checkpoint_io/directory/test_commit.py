@@ -116,7 +116,7 @@ def test_each_shard_is_verified_once(tmp_path: Path, monkeypatch: pytest.MonkeyP
         ("other rank", "rank 1: __1.shard is the sidecar of rank 0"),
         ("other save", "rank 1: its shard belongs to step 100 .round 7., world size 2"),
         ("other world", "rank 1: its shard belongs to step 100 .round 1., world size 3"),
-        ("never written", "there is no .*saving-5-1, and .*iter_0000100 does not exist either"),
+        ("never written", "there is no .*saving_0000100.5-1, and .*iter_0000100 does not exist either"),
     ],
 )
 def test_shards_that_differ_from_their_reports_are_not_committed(tmp_path: Path, harm: str, says: str) -> None:
@@ -322,7 +322,7 @@ def test_a_commit_survives_a_kill_at_any_point(tmp_path: Path, before: str) -> N
         assert problems(folder / "iter_0000100") == []
         assert read_tracker(folder) == 100
         assert sweep(folder) == []
-        others = {"nothing": [], "a bad one": ["iter_0000080", "iter_0000100.bad-5-1"]}.get(before, ["iter_0000080"])
+        others = {"nothing": [], "a bad one": ["iter_0000080", "bad_0000100.5-1"]}.get(before, ["iter_0000080"])
         assert names(folder) == sorted([*others, "iter_0000100", "latest_checkpointed_iteration.txt"])
         assert not [name for name in names(folder / "iter_0000100") if name.startswith(".new-")]
 

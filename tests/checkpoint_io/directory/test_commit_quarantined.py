@@ -16,5 +16,5 @@ def test_the_latest_quarantined_checkpoints_and_those_of_a_rollback_are_kept(tmp
         commit(tmp_path, written_save(tmp_path, save), created=1.0)
         order = written_save(tmp_path, SaveId(save.step, attempt_id, 0))
         commit(tmp_path, msgspec.structs.replace(order, over=save, quarantined=save != old[0]), created=2.0)
-    kept = sorted(path.name for path in tmp_path.glob("*.bad-*"))
+    kept = sorted(path.name for path in tmp_path.glob("bad_*"))
     assert kept == [bad_name(save) for save in (old[0], *old[-QUARANTINED_KEPT:])]

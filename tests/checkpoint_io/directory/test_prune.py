@@ -101,8 +101,8 @@ def test_sweeping(tmp_path: Path) -> None:
     (tmp_path / f".new-0000000c-{TRACKER}").touch()
     (tmp_path / "notes").mkdir()
     assert sweep(tmp_path) == []
-    saving = ["iter_0000100.saving-5-1", "iter_0000100.saving-6-0"]
-    kept = ["iter_0000080", *saving, TRACKER, "notes"]
+    saving = ["saving_0000100.5-1", "saving_0000100.6-0"]
+    kept = ["iter_0000080", TRACKER, "notes", *saving]
     assert names(tmp_path) == kept
     assert len(names(tmp_path / "iter_0000080")) == 9, "a link in what is deleted is not followed"
     assert sweep(tmp_path / "nowhere") == []

@@ -100,9 +100,9 @@ def test_a_flipped_bit_in_any_file_falls_back_to_an_older_checkpoint(launch: Cal
     wait_replaced(job, saves, 20)
     verified_step(saves, 20)
     assert job.finish(LONG_S) == 0
-    kept = {name.partition(".")[0] for name in os.listdir(saves)}
+    kept = {name.partition(".")[0].replace("bad_", "iter_") for name in os.listdir(saves)}
     assert {f"iter_{step:07d}" for step in (50, 40, 30)} <= kept, kept
-    assert list(saves.glob("iter_0000050*/BAD-1")), "a marker must keep later jobs from reading it"
+    assert list(saves.glob("*_0000050*/BAD-1")), "a marker must keep later jobs from reading it"
     assert ".metadata" in problems(saves)
 
 
@@ -110,7 +110,7 @@ def wait_replaced(job: Job, folder: Path, step: int) -> None:
     """Wait until a new checkpoint of `step` has replaced the earlier job's, which is kept under another name."""
 
     def replaced() -> bool:
-        return len(list(folder.glob(f"iter_{step:07d}.bad-*/BAD"))) == 1 and of(folder, step, "manifest.json").exists()
+        return len(list(folder.glob(f"bad_{step:07d}.*/BAD"))) == 1 and of(folder, step, "manifest.json").exists()
 
     job.wait_for(replaced, f"another save of step {step}", LONG_S)
 
@@ -259,7 +259,7 @@ def test_a_checkpoint_completes_if_its_rank_freezes_during_the_last_shard(
 ) -> None:
     """The writer reports the shard without its rank, so the next round resumes from this checkpoint."""
     folder = tmp_path / "saves"
-    freeze = {**STOP, "parts": ["iter_0000020.saving", "__1.shard"], "victim": "parent", "signal": signal.SIGSTOP}
+    freeze = {**STOP, "parts": ["saving_0000020.", "__1.shard"], "victim": "parent", "signal": signal.SIGSTOP}
     # Wait until the rank has returned from `save`, where the long `checkpointing` section timeout applies.
     kill = {**freeze, "name": "freeze", "after": "", "endpoint": "", "saves": str(folder), "said": "at-1-21"}
     source = 'train_and_save(lambda round, step: set_flag(f"at-{round.rank}-{step}"), patience_s=15)'
@@ -293,7 +293,7 @@ def test_killing_the_whole_job_during_a_save_loses_at_most_one_interval(
         assert resumed_steps(job)[0] >= killed, (resumed_steps(job), killed)
         wait_next(job, folder)
         wait_next(job, folder)
-        job.wait_for(lambda: list(folder.glob("*.saving-*")), "a save that is being written")
+        job.wait_for(lambda: list(folder.glob("saving_*")), "a save that is being written")
         while processes_with(job.mark):  # a process may have just started a child
             kill_all_with(job.mark)
         killed = max(published(folder))

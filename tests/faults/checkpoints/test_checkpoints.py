@@ -34,13 +34,13 @@ WRITER: dict[str, Kill] = {
     "sidecar is renamed, all": ("writer", "os.rename", ("__1.shard",), True, "ranks"),
 }
 DAEMON: dict[str, Kill] = {
-    "metadata is opened": ("daemon", "open", (".saving-", "metadata"), False, "controller"),
+    "metadata is opened": ("daemon", "open", ("saving_", "metadata"), False, "controller"),
     "metadata is renamed": ("daemon", "os.rename", ("/.metadata",), True, "itself"),
     "mcore is renamed": ("daemon", "os.rename", ("/metadata.json",), True, "controller"),
     "manifest is renamed": ("daemon", "os.rename", ("/manifest.json",), True, "itself"),
     "manifest is renamed, controller": ("daemon", "os.rename", ("/manifest.json",), True, "controller"),
-    "folder is renamed": ("daemon", "os.rename", (".saving-",), False, "itself"),
-    "folder is renamed, controller": ("daemon", "os.rename", (".saving-",), False, "controller"),
+    "folder is renamed": ("daemon", "os.rename", ("saving_",), False, "itself"),
+    "folder is renamed, controller": ("daemon", "os.rename", ("saving_",), False, "controller"),
     "tracker is renamed": ("daemon", "os.rename", ("latest_checkpointed",), True, "itself"),
     "tracker is renamed, controller": ("daemon", "os.rename", ("latest_checkpointed",), True, "controller"),
     "old save is pruned": ("daemon", "os.rename", (".trash-",), True, "itself"),

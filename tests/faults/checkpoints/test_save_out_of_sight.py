@@ -67,7 +67,7 @@ def test_a_requeued_job_waits_for_its_save_and_does_not_create_it(launch, tmp_pa
     job.wait_log("checkpoint")
     end(job)
     step = int((save / "latest_checkpointed_iteration.txt").read_text())
-    begun = {int(each.name.removeprefix("iter_").partition(".")[0]) for each in save.glob("iter_*")}
+    begun = {int(each.stem.partition("_")[2]) for each in (*save.glob("iter_*"), *save.glob("saving_*"))}
     save.rename(tmp_path / "unmounted")
     job.start()
     assert job.wait_log("training", "waiting")["text"] == Mentions("committed step", str(save))

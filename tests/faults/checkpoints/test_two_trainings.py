@@ -38,7 +38,7 @@ def test_a_resubmitted_job_resumes_each_function_from_its_own_checkpoint(launch,
     def kept_after(*words):
         command = [sys.executable, "-m", "perdure", "checkpoints", "--save", saves, *words]
         subprocess.run(command, check=True, capture_output=True, timeout=120)
-        return sorted(each.name.partition(".")[0] for each in saves.glob("*.kept-*"))
+        return sorted(each.name.partition(".")[0] for each in saves.glob("kept_*"))
 
-    assert kept_after("verify") == ["iter_0000002", "iter_0000004"]
-    assert kept_after("prune", "--keep", "1", "--yes") == ["iter_0000004"]
+    assert kept_after("verify") == ["kept_0000002", "kept_0000004"]
+    assert kept_after("prune", "--keep", "1", "--yes") == ["kept_0000004"]

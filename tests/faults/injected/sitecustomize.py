@@ -127,6 +127,10 @@ def claim(folder: str, name: str) -> bool:
     return True
 
 
+WRITING = r"/(?:iter|saving)_(\d+)[^/]*/\.__"
+"""Matches a file that is being written on either tier up to its rank, and captures the step."""
+
+
 class SlowDisk:
     """The slow disk of one rank. A single thread writes the rank's shards in sequence."""
 
@@ -139,7 +143,7 @@ class SlowDisk:
         self._seen: set[int] = set()
 
     def hook(self, event: str, arguments: tuple[Any, ...]) -> None:
-        found = re.search(rf"/iter_(\d+)[^/]*/\.__{self._rank}_0\.", str(arguments[0])) if event == "open" else None
+        found = re.search(rf"{WRITING}{self._rank}_0\.", str(arguments[0])) if event == "open" else None
         if found is None or int(found[1]) in self._seen:
             return
         self._seen.add(int(found[1]))
@@ -160,7 +164,7 @@ def slow_down(disks: list[list[int]], folder: str) -> None:
 
 def hold_writes_of(step: int, folder: str) -> None:
     def hook(event: str, arguments: tuple[Any, ...]) -> None:
-        found = re.search(r"/iter_(\d+)[^/]*/\.__\d+_0\.", str(arguments[0])) if event == "open" else None
+        found = re.search(rf"{WRITING}\d+_0\.", str(arguments[0])) if event == "open" else None
         if found is None or int(found[1]) != step:
             return
         while not os.path.exists(f"{folder}/said-release"):

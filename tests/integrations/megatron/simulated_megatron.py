@@ -91,6 +91,8 @@ class Megatron:
         commits: The steps that were reported as committed.
     """
 
+    spares_plain_checkpoints = False
+
     def __init__(self, save, step=0, last_step=1000, origin=None, **options):
         defaults = {"save_interval": 4, "async_save": False, "save_optim": True, "save_rng": True}
         self.options = SimpleNamespace(save=str(save), non_persistent_ckpt_type=None, **defaults | options)

@@ -118,9 +118,9 @@ def test_bridges_writer_spares_a_kept_checkpoint(tmp_path):
     save = DurableSave(8, str(tmp_path), True, 16, is_for_resume=False, origin=Origin(), guard=None, fire=print)
     files.prepare(save)
     (tmp_path / (TRACKER + UNCOMMITTED)).touch()
-    files.commit(save, tmp_path, SaveRecord(), keep=0, spared=Spared())
+    files.commit(save, tmp_path, SaveRecord(), keep=0, spared=Spared(), spares_plain=False)
     assert steps_in(tmp_path) == [8, 3]
-    assert (tmp_path / SUPERSEDED / committed_name(8) / MANIFEST).exists()
+    assert (tmp_path / SUPERSEDED / "replaced_0000008" / MANIFEST).exists()
 
 
 @pytest.mark.parametrize(("retain_interval", "count"), [(4, 2), (5, 1), (None, 1)])

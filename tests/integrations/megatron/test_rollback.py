@@ -4,19 +4,23 @@ import errno
 import shutil
 from contextlib import contextmanager
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
+from perdure.checkpoint_io.directory import abandonment
+from perdure.checkpoint_io.directory.training_file import IN_HOME, write_training
 from perdure.checkpoint_io.format.marks import ABANDONED, KEEP
-from perdure.checkpoint_io.format.names import DCP_METADATA, committed_name
+from perdure.checkpoint_io.format.names import DCP_METADATA, ORIGIN_FILE, SUPERSEDED, committed_name
 from perdure.cli.checkpoints.exporting import newest_row
 from perdure.cli.checkpoints.listing import completeness, read_rows
 from perdure.integrations.megatron.checkpoints import native_format
-from perdure.integrations.megatron.checkpoints.directory import SUPERSEDED
-from perdure.integrations.megatron.checkpoints.megatron_writer import rollback
+from perdure.integrations.megatron.checkpoints.directory import RUN_CONFIG
+from perdure.integrations.megatron.checkpoints.framework import Framework
 from perdure.integrations.megatron.checkpoints.origin import Origin
 from perdure.integrations.megatron.checkpoints.resume import rollback_base
 from perdure.protocol.control.rank_orders import RankOrders, RollbackOrder, StepOrder
+from perdure.protocol.training import Rollback, TrainingRecord, new_attempt_id
 
 from ...mentions import Mentions
 from .simulated_megatron import Megatron, one_rank  # noqa: F401
@@ -99,9 +103,10 @@ def test_a_record_that_fails_is_repeated_after_the_next_step(tmp_path, monkeypat
     monkeypatch.setattr("perdure.integrations.megatron.settings.report_warning", (warnings := []).append)
     with gone_back(tmp_path, 8) as megatron:
         with monkeypatch.context() as patch:
-            patch.setattr(rollback, "point_trackers", refuse)
+            patch.setattr(abandonment, "point_trackers", refuse)
             megatron.train_step()
         assert (megatron.commits, offered(megatron), warnings) == ([], [16], [Mentions("step 8", "Input/output")])
+        assert marked(megatron, ABANDONED) == []
         megatron.train_step()
     assert (megatron.commits, offered(megatron)) == ([8], [8])
 
@@ -114,7 +119,7 @@ def test_no_fallback_returns_to_the_abandoned_branch(tmp_path, damaged):
     assert (megatron.stored, offered(megatron)) == ([4, 8, 12, 16, 18], [8])
 
 
-def test_a_return_to_the_abandoned_branch_abandons_the_lower_steps_of_the_other(tmp_path, damaged):
+def test_a_return_brings_back_its_own_branch_and_abandons_the_lower_steps_of_the_other(tmp_path, damaged):
     train(tmp_path, 16)
     with gone_back(tmp_path, 12) as megatron:
         megatron.train_step()
@@ -122,8 +127,8 @@ def test_a_return_to_the_abandoned_branch_abandons_the_lower_steps_of_the_other(
         megatron.train_to(7)
     with gone_back(tmp_path, 16) as megatron:
         megatron.train_step()
-    assert (offered(megatron), marked(megatron, ABANDONED)) == ([16], [7, 8, 12])
-    damaged.add(committed_name(16))
+    assert (offered(megatron), marked(megatron, ABANDONED)) == ([16], [7])
+    damaged.update(map(committed_name, (16, 12, 8)))
     assert offered(megatron) == [4]
 
 
@@ -165,6 +170,41 @@ def test_abandoned_checkpoints_stay_until_the_new_branch_has_most_recent_k(tmp_p
         megatron.orders.rollback = RollbackOrder()
         megatron.train_to(18)
     assert (megatron.stored, list((tmp_path / SUPERSEDED).iterdir())) == ([6, 8, 10, 12, 14, 18], [])
+
+
+@pytest.mark.parametrize(("spares_plain", "stored"), [(True, [4, 8, 20]), (False, [20])])
+def test_only_the_scripts_own_retention_deletes_what_was_written_without_perdure(tmp_path, spares_plain, stored):
+    for step in train(tmp_path, 12).stored[:2]:
+        (tmp_path / committed_name(step) / ORIGIN_FILE).rename(tmp_path / committed_name(step) / RUN_CONFIG)
+    with Megatron(tmp_path, step=12).connected() as megatron:
+        megatron.spares_plain_checkpoints = spares_plain
+        megatron.saves.hooks.keep_most_recent(str(tmp_path), 1)
+        megatron.train_to(20)
+    assert megatron.stored == stored
+
+
+@pytest.mark.parametrize(
+    ("count", "scripts_count", "scripts_interval", "spares"),
+    [(3, -1, None, True), (3, 5, None, True), (3, 3, None, False), (-1, -1, None, True), (-1, -1, 100, False)],
+)
+def test_whose_retention_applies(count, scripts_count, scripts_interval, spares):
+    config = SimpleNamespace(checkpoint=SimpleNamespace(most_recent_k=count))
+    framework = SimpleNamespace(
+        config=config, scripts_most_recent_k=scripts_count, scripts_retain_interval=scripts_interval
+    )
+    assert Framework.spares_plain_checkpoints.fget(framework) is spares
+
+
+def test_a_rollback_without_a_job_also_abandons_a_non_persistent_checkpoint_outside_save(tmp_path):
+    save, elsewhere = tmp_path / "save", tmp_path / "elsewhere"
+    megatron = train(save, 8)
+    train(elsewhere, 10, origin=Origin(attempt=f"{new_attempt_id(7, 1000, 0):x}/0"))
+    megatron.options.non_persistent_ckpt_type = "global"
+    megatron.options.non_persistent_global_ckpt_dir = str(elsewhere)
+    for rolled_back_at, steps in ((2000, [8]), (500, [8, 10])):
+        rollback = Rollback(8, 0, new_attempt_id(7, rolled_back_at, 0), is_frameworks=True)
+        write_training(save / IN_HOME, TrainingRecord(7, rollbacks=(rollback,)), had_checkpoint=True)
+        assert offered(megatron) == steps
 
 
 def test_an_abandoned_milestone_outlasts_its_replacement(tmp_path):

@@ -50,6 +50,7 @@ class Daemon:
         self._free_at: dict[type, float] = {}
         self._answered: set[AnOrder] = set()
         self._retries: dict[AnOrder, Retry] = {}
+        self._reported: training.Rollback | None = None
 
     @property
     def is_storing(self) -> bool:
@@ -67,6 +68,7 @@ class Daemon:
 
     def begin_session(self) -> None:
         self._taken.clear()
+        self._reported = None
         self._clock.after(self._clock.chance.choice((0.05, 0.5)), self._scan)
 
     def _scan(self) -> None:
@@ -118,6 +120,10 @@ class Daemon:
             self._durable.store_record(IN_HOME, record)
             stored = self._durable.records.get(IN_HOME)
             record = replace(record, home_age=stored.age if stored else training.NEVER_STORED)
+            if stored and stored.rollbacks and stored.rollbacks[-1] != self._reported:
+                last = self._reported = stored.rollbacks[-1]
+                report = SaveReport(SaveId(last.step, last.attempt_id, 0), SaveEvent.ROLLED_BACK, Tier.DURABLE)
+                self._agent.push(SaveReports((report,)))
         if record and self._local:
             self._local.store_record(record.id, record)
 

@@ -52,7 +52,7 @@ class Directory:
 
     shards: the ranks whose shards exist, for each local or uncommitted checkpoint.
     committed: the `iter_N` directories by step.
-    replaced: the `iter_N.bad-*` directories.
+    replaced: the `bad_N.*` directories.
     marked: those of `replaced` that are marked as quarantined.
     records: the training records, by ID on a node, and under IN_HOME in `save`.
     confirmed: the IDs of the trainings that have completed a local checkpoint.

@@ -100,7 +100,7 @@ def test_one_bit_of_the_newest_checkpoint_is_flipped(tmp_path: Path) -> None:
     settings = Settings(save=str(tmp_path))
     with pytest.raises(InjectionError, match="no complete checkpoint"):
         flip_bit(settings, "n0", 5)
-    names = ("iter_0000010", "iter_0000020", "iter_0000030.saving-1-0", "iter_0000040.bad-1-0")
+    names = ("iter_0000010", "iter_0000020", "saving_0000030.1-0", "bad_0000040.1-0")
     for name in names:
         (tmp_path / name).mkdir()
         (tmp_path / name / "__0_0.distcp").write_bytes(bytes(1000))

@@ -132,9 +132,9 @@ def test_an_unwritable_directory_is_reported_first(run: Run, agent: Agent, until
 def test_only_unfinished_checkpoints_are_deleted_at_the_end(run: Run, agent: Agent, until: Until) -> None:
     durable, local = Path(agent.begin.save or ""), Path(agent.begin.local or "") / "n0"
     for name in (
-        "iter_0000001.saving-7-0",
-        "iter_0000002.saving-7-0",
-        "iter_0000003.saving-6-0",
+        "saving_0000001.7-0",
+        "saving_0000002.7-0",
+        "saving_0000003.6-0",
         "iter_0000004",
         "mine",
     ):
@@ -152,7 +152,7 @@ def test_only_unfinished_checkpoints_are_deleted_at_the_end(run: Run, agent: Age
 
     run(main)
     left = {path.name for path in durable.iterdir()}
-    assert left == {"iter_0000002.saving-7-0", "iter_0000003.saving-6-0", "iter_0000004", "mine"}
+    assert left == {"saving_0000002.7-0", "saving_0000003.6-0", "iter_0000004", "mine"}
     assert {path.name for path in local.iterdir()} == {"iter_0000002.7-0", "iter_0000003.6-0"}
 
 

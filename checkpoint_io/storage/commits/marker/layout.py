@@ -9,7 +9,7 @@ the *data directory* into which they were written, and one small object commits 
         100-<attempt>-<round>/    the same files as in a directory
 
 A data directory that was committed gets a mark before another checkpoint takes its name. `KEPT` corresponds to
-`iter_N.kept-*`, and `REPLACED` to `iter_N.bad-*`. A mark has no meaning while the commit record names its directory.
+`kept_N.*`, and `REPLACED` to `bad_N.*`. A mark has no meaning while the commit record names its directory.
 """
 
 import re

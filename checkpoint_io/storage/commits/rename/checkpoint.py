@@ -14,7 +14,7 @@ from pathlib import Path
 from .....protocol.checkpoints import CommitOrder, SaveId
 from .....protocol.host.files import delete_tree
 from .....protocol.host.replacing import replace_files
-from ....format.names import DCP_METADATA, MANIFEST, MCORE_METADATA, committed_name, sidecar_name
+from ....format.names import DCP_METADATA, MANIFEST, MCORE_METADATA, committed_name, saving_save, sidecar_name
 from ....format.overwritten import is_overwritten
 from ....format.own_files import contents_among
 from ....format.shards import read_commit_file, save_id_in
@@ -105,7 +105,7 @@ class RenameCheckpoint:
         """Delete the temporary stores of killed processes. Both timestamps come from the file system's clock."""
         old_ns = self.path.stat().st_ctime_ns - int(abandoned_s * 1e9)
         for entry in self._directory.parent.iterdir():
-            if not _TEMPORARY.search(entry.name) or not list(entry.glob("iter_*.saving-*")):
+            if not _TEMPORARY.search(entry.name) or not any(saving_save(path.name) for path in entry.glob("*")):
                 continue
             changed_ns = max(path.stat().st_mtime_ns for path in (entry, *entry.rglob("*")))
             if changed_ns < old_ns:

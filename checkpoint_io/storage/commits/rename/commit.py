@@ -1,9 +1,9 @@
-"""Commits a checkpoint by renaming `iter_N.saving-<attempt>-<round>/` to `iter_N`. Its files never change afterwards.
+"""Commits a checkpoint by renaming `saving_N.<attempt>-<round>/` to `iter_N`. Its files never change afterwards.
 
 The commit is idempotent, and may run in several processes at once: files appear by rename, all contents except the
 manifest's timestamp follow from the sidecars, and a process that finds the final name is done.
 
-A checkpoint that loses the name is first renamed to `iter_N.kept-*` if it is set aside, and else to `iter_N.bad-*`.
+A checkpoint that loses the name is first renamed to `kept_N.*` if it is set aside, and else to `bad_N.*`.
 One that cannot be read keeps the name, because the error may pass, unless a job has already started without it.
 """
 
@@ -183,7 +183,7 @@ def _limit_quarantined(replaced: Path, guard: Guard) -> None:
     """Mark the directory `replaced` as quarantined, and delete the oldest with that mark; see `quarantined.py`."""
     with suppress(OSError):
         write_atomic(replaced / QUARANTINED, b"")
-        marks = replaced.parent.glob(f"iter_*.bad-*/{QUARANTINED}")
+        marks = replaced.parent.glob(f"bad_*/{QUARANTINED}")
         steps = {mark.parent: save.step for mark in marks if (save := bad_save(mark.parent.name))}
         marked_at = {directory: (directory / QUARANTINED).stat().st_mtime_ns for directory in steps}
         for directory in beyond_limit(marked_at, replaced):

@@ -9,6 +9,7 @@ Megatron does, because Megatron and its callbacks add files that belong to it.
 
 import os
 from collections.abc import Callable
+from contextlib import suppress
 from itertools import chain, count
 from pathlib import Path
 
@@ -18,7 +19,9 @@ from ....format.keep_mark import deleting
 from ....format.names import (
     bad_name,
     committed_name,
+    earlier_name,
     kept_name,
+    present_name,
     saving_name,
     untracked_name,
     untracked_saving_name,
@@ -28,6 +31,7 @@ from ....format.own_files import others_among
 from ....format.pieces import COMMON
 from ....format.shards import save_id_in
 from ...interface import Guard
+from ...location import Location
 from ..found import FoundKind
 from ..interface import Deletion, SaveFilter
 from .scan import inspect
@@ -37,6 +41,7 @@ def delete(root: Path, save: SaveId, guard: Guard) -> Deletion:
     """See `CheckpointStore.delete`."""
     private_names = [saving_name(save), untracked_saving_name(save), untracked_name(save)]
     former_names = [bad_name(save), kept_name(save)]
+    former_names += [earlier_name(name) for name in former_names]
     final = root / committed_name(save.step)
     problems = finish_deletions(root, [*private_names, *former_names, final.name])
     for name in private_names:
@@ -109,6 +114,17 @@ def delete_unwanted(root: Path, save_of: Callable[[str], SaveId | None], is_unwa
         if is_trash or (save is not None and is_unwanted(save)):
             guard()
             delete_tree(root / name)
+
+
+def rename_earlier(root: Location) -> None:
+    """Give the directories of earlier releases their present names. Those on which that fails can still be read."""
+    if not isinstance(root, Path):
+        return
+    with suppress(FileNotFoundError):
+        for name in os.listdir(root):
+            if present_name(name) != name:
+                with suppress(OSError):  # another daemon may have been first
+                    os.rename(root / name, root / present_name(name))
 
 
 def finish_deletions(root: Path, names: list[str]) -> list[str]:

@@ -14,6 +14,7 @@ from ....format.names import (
     bad_save,
     committed_step,
     committed_steps,
+    earlier_name,
     kept_save,
     saving_save,
     untracked_save,
@@ -86,7 +87,7 @@ def why_ignored(name: str) -> str:
 
 def _inspect_entry(path: Path, *, reads_shards: bool) -> list[FoundSave]:
     name = path.name
-    if not name.startswith(("iter_", TRASH)):
+    if not earlier_name(name).startswith(("iter_", TRASH)):
         return []  # the tracker file, and the user's own files
     if committed_steps([name]) or kept_save(name):
         committed = inspect(path, reads_shards=reads_shards)

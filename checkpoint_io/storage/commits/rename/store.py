@@ -9,6 +9,7 @@ from pathlib import Path
 from .....protocol.checkpoints import SaveId
 from ....format.names import (
     committed_name,
+    earlier_name,
     kept_name,
     saving_name,
     saving_save,
@@ -38,9 +39,9 @@ class RenameStore:
         return self.root / saving_name(save)
 
     def committed_directory(self, save: SaveId) -> Path:
-        set_aside = self.root / kept_name(save)
-        if os.path.exists(set_aside):
-            return set_aside
+        for name in (earlier_name(kept_name(save)), kept_name(save)):  # in this order, `rename_earlier` hides neither
+            if os.path.exists(self.root / name):
+                return self.root / name
         if is_untracked(self.root, save):
             return self.root / untracked_name(save)
         return self.root / committed_name(save.step)

@@ -23,7 +23,17 @@ from .....protocol.host.text import counted, plural
 from .....protocol.log_events.faults import SkipEvent
 from .....protocol.log_events.job import SettingsEvent
 from .....protocol.remarks import Remarks, Topic
-from .....protocol.skips import Skip, SkipOptions, SkipRange, after, describe, is_inherited, merged, up_to
+from .....protocol.skips import (
+    Skip,
+    SkipOptions,
+    SkipRange,
+    after,
+    describe,
+    is_inherited,
+    merged,
+    refusal_of_ranges,
+    up_to,
+)
 from ...state import failed_step
 from ...state.diagnoses import Case, CaseKey, Diagnosis
 from ...state.job_state import JobState
@@ -191,14 +201,7 @@ def range_refusal(job: JobState, request: OperatorRequest) -> str:
     if job.settings.save is None or job.training.record is None:
         fix = "stop it, and start it with Megatron's directory as --save"
         return f"--skip: the job keeps no record of the training for its later jobs, so nothing has changed: {fix}"
-    for each in request.skip_ranges:
-        if each.first <= request.step:
-            fix = f"begin it at {request.step + 1} or later, or go back to an earlier checkpoint"
-            return f"--skip {each} does not lie after step {request.step}: {fix}"
-        if each.last >= options.last_step:
-            why = "without which Megatron may save no final checkpoint"
-            return f"--skip {each} does not end before the last step, {options.last_step}, {why}: end it earlier"
-    return ""
+    return refusal_of_ranges(request.skip_ranges, request.step, options.last_step) or ""
 
 
 def add_to_rollback(job: JobState, request: OperatorRequest, ranges: tuple[SkipRange, ...]) -> None:

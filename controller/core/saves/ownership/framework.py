@@ -15,7 +15,6 @@ from .....protocol.log_events.checkpoints import CheckpointEvent, FrameworkCheck
 from ...state.job_state import JobState
 from ...state.operator import RequestPhase
 from ...state.training import CommittedStep
-from ..resume.rollback import take_effect
 from ..tiers import disk_space, untracked
 from ..tracking import lead_time, notices, outcomes, progress
 from . import framework_failures, launches
@@ -66,7 +65,7 @@ def on_checkpoint(job: JobState, event: FrameworkCheckpoint) -> None:
             rollback.is_recorded = True
             rollback.replaces = None
             if job.training.record is not None:  # later jobs follow the rollback, so they need its skipped ranges
-                job.training.revise(take_effect(job.training.record))
+                job.training.revise(job.training.record.with_rollback_in_effect(), unmarked_until=None)
             job.touch_all()
     if event.is_unfinished:
         framework_failures.note_ended(job, event.step)

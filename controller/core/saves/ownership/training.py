@@ -71,10 +71,6 @@ def on_inventory(job: JobState, event: InventoryReceived) -> None:
     search = job.operator.search
     if search is not None and scan is not None and event.last and scan.included_step == search[1]:
         job.operator.search = None
-        if scan.stored and scan.stored.pending is None:
-            state.stored_attempt_id = scan.stored.age[0]
-        else:
-            state.stored_attempt_id = 0
         job.touch_all()
     _note_progress(job, event.reports)
 
@@ -114,9 +110,9 @@ def _note_progress(job: JobState, reports: tuple[SaveReport, ...]) -> None:
     # After `perdure rollback`, a local checkpoint suffices only in a job that commits none.
     local_suffices = not job.training.first_attempt_id or job.settings.save is None
     if has_committed:
-        record = replace(rollback.take_effect(record), has_committed=True)
+        record = replace(record.with_rollback_in_effect(), has_committed=True)
     elif has_local and local_suffices:
-        record = rollback.take_effect(record)
+        record = record.with_rollback_in_effect()
     if record is not before:
         job.training.revise(record)
         job.touch_all()

@@ -18,8 +18,6 @@ from ...state.job_state import JobState
 from ...state.operator import PendingRequest
 from ...state.saves import CheckpointRecord
 
-ROLLBACKS_KEPT = 32
-
 
 def wanted_step(job: JobState) -> int | None:
     """Return the step that this attempt rolls back to, or None if it does not roll back."""
@@ -33,7 +31,7 @@ def inherit(job: JobState, record: TrainingRecord, *, is_copy: bool) -> Training
             checkpoint for checkpoint in job.saves.records.values() if checkpoint.save.attempt_id == pending.attempt_id
         )
         if any(checkpoint.durable.complete or checkpoint.local.complete or checkpoint.spent for checkpoint in saved):
-            record = take_effect(record)
+            record = record.with_rollback_in_effect()
     job.training.rollbacks = record.rollbacks
     job.training.is_rollback_done = is_done = not is_copy and is_rollback_done(job, record)
     if is_done and (step := job.settings.ckpt_step) is not None:
@@ -44,7 +42,7 @@ def inherit(job: JobState, record: TrainingRecord, *, is_copy: bool) -> Training
         job.training.is_rollback_done = True
     # Another rollback replaces the last one only when it takes effect.
     is_step_used = record.is_step_used and not is_copy and job.settings.ckpt_step is not None
-    return replace(record, pending=None, is_step_used=is_step_used)
+    return replace(record, pending=None, is_step_used=is_step_used, unmarked_until=None)
 
 
 def _is_left_to_framework(job: JobState) -> bool:
@@ -58,13 +56,7 @@ def _is_left_to_framework(job: JobState) -> bool:
 
 def is_rollback_done(job: JobState, record: TrainingRecord) -> bool:
     """Whether an earlier job has carried out this job's `ckpt_step` and `rollback_id`."""
-    asked = job.settings.ckpt_step, job.settings.rollback_id
-    return record.is_step_used and any(_served(last) == asked for last in record.rollbacks[-1:])
-
-
-def _served(rollback: Rollback) -> tuple[int | None, int | None]:
-    """Return the `ckpt_step` and `rollback_id` that `rollback` has carried out or superseded."""
-    return rollback.launched_with or (rollback.step, rollback.rollback_id)
+    return record.served == (job.settings.ckpt_step, job.settings.rollback_id)
 
 
 def begin(job: JobState, base: SaveId) -> None:
@@ -72,20 +64,14 @@ def begin(job: JobState, base: SaveId) -> None:
     training = job.training
     if training.record is None:
         return
+    if training.record.abandons(base.step, base.attempt_id):
+        text = f"ckpt_step = {base.step} selects a checkpoint that an earlier rollback has abandoned"
+        job.log(RollbackEvent(text, level="warning", step=base.step))
     pending = Rollback(base.step, base.attempt_id, job.attempt_id, job.settings.rollback_id)
     training.record = replace(training.record, pending=pending)
-    training.rollbacks = take_effect(training.record).rollbacks
+    training.rollbacks = training.record.with_rollback_in_effect().rollbacks
     text = f"rolling back to step {base.step} (ckpt_step); this job's first checkpoint abandons all later steps"
     job.log(RollbackEvent(text, step=base.step))
-
-
-def take_effect(record: TrainingRecord) -> TrainingRecord:
-    """Return `record` with its pending rollback in effect. That undoes the rollbacks since its base was saved."""
-    if (pending := record.pending) is None:
-        return record
-    earlier = (rollback for rollback in record.rollbacks if rollback.attempt_id <= pending.base_attempt_id)
-    rollbacks = (*earlier, replace(pending, skip_ranges=()))[-ROLLBACKS_KEPT:]
-    return replace(record, rollbacks=rollbacks, pending=None, is_step_used=True, skip_ranges=record.own_skip_ranges)
 
 
 def undo(job: JobState, pending: PendingRequest, why: str) -> bool:

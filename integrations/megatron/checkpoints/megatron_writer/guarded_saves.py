@@ -45,6 +45,7 @@ from ..directory import (
     size_of,
     tracked_step,
     whole_root,
+    without_plain,
 )
 from ..divergence import store_divergence
 from ..framework import Framework
@@ -367,6 +368,8 @@ class MegatronSaves:
     def _all_before(self, root: Path, save: DurableSave) -> list[Path]:
         """Return the checkpoints that `most_recent_k = 1` deletes after the commit of `save`."""
         old = beyond_most_recent(root, save.step, 1, retain_interval=save.retain_interval)
+        if self._framework.spares_plain_checkpoints:
+            old = without_plain(old)
         return without_steps(old, orders_of(self._round).rollback.spared)
 
     def _find_missing_shard(self, save: DurableSave, checkpoint: Path) -> WriteFailure | None:
@@ -383,7 +386,9 @@ class MegatronSaves:
             keep = self.hooks.keep_counts.get(save.directory, 0)
             if self._is_in_whole_root(save):
                 keep = 1
-            self._files.commit(save, save.root, self.record, keep, spared, orders_of(self._round).rollback.spared)
+            bases = orders_of(self._round).rollback.spared
+            spares_plain = save.is_persistent and self._framework.spares_plain_checkpoints
+            self._files.commit(save, save.root, self.record, keep, spared, bases, spares_plain=spares_plain)
         if not save.is_for_resume or self.record.is_overtaken(save):
             return
         seconds = monotonic() - save.began

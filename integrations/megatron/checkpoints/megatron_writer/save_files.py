@@ -16,7 +16,7 @@ from time import monotonic, sleep
 
 from .....checkpoint_io.format.marks import ABANDONED, KEEP
 from .....checkpoint_io.format.names import DCP_METADATA, TRACKER, committed_name, data_name
-from .....checkpoint_io.storage.commits.tracker import read_tracker
+from .....checkpoint_io.storage.commits.tracker import point_trackers, read_tracker, remove_trackers
 from .....protocol.checkpoints import is_milestone
 from .....protocol.divergence import Spared
 from .....worker_runtime import Round
@@ -32,8 +32,6 @@ from ..directory import (
     is_complete,
     is_kept,
     is_perdures,
-    point_trackers,
-    remove_trackers,
     retire,
     save_roots,
     set_aside,
@@ -41,6 +39,7 @@ from ..directory import (
     tracked_step,
     tracker_digest,
     whole_root,
+    without_plain,
 )
 from ..divergence import without_last_good
 from ..native_format import UNCOMMITTED, MegatronFormat, store_origin
@@ -222,12 +221,21 @@ class SaveFiles:
                 sleep(VISIBLE_S / 10)
 
     def commit(
-        self, save: DurableSave, root: Path, record: SaveRecord, keep: int, spared: Spared, bases: Collection[int] = ()
+        self,
+        save: DurableSave,
+        root: Path,
+        record: SaveRecord,
+        keep: int,
+        spared: Spared,
+        bases: Collection[int] = (),
+        *,
+        spares_plain: bool,
     ) -> None:
         """Make a checkpoint the one that Megatron loads, as far as `record` allows, and then delete older ones.
 
         keep: how many checkpoints to leave, or 0 for all.
         bases: the steps to leave too, because a rollback may go back to them.
+        spares_plain: leave those that were written without perdure.
         """
         # Megatron writes this file last. A script's own `save_checkpoint` may write it under its usual name.
         if not (root / (TRACKER + UNCOMMITTED)).exists() and read_tracker(root) != save.step:
@@ -257,6 +265,8 @@ class SaveFiles:
             if retention.deleted_step is not None and keep <= 0:
                 old.append(root / committed_name(retention.deleted_step))
             old = without_last_good(without_steps(old, bases), spared)
+            if spares_plain:
+                old = without_plain(old)
             old += replaced_in(root, save.step, keep, save.retain_interval)
         except OSError as error:  # the new checkpoint is committed all the same
             self._round.log(f"cannot delete the old checkpoints in {root}: {error.strerror}", "warning")

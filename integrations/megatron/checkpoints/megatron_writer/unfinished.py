@@ -12,11 +12,11 @@ import errno
 from collections.abc import Iterable
 from pathlib import Path
 
-from .....checkpoint_io.format.names import committed_name
+from .....checkpoint_io.format.names import SUPERSEDED, committed_name
 from .....protocol.host.files import write_atomic
 from .....protocol.host.limited_reads import read_limited
 from .....worker_runtime.training.boundary.files import remove
-from ..directory import SUPERSEDED, delete_checkpoints, is_perdures, tracked_step
+from ..directory import delete_checkpoints, is_perdures, tracked_step
 from ..origin import ORIGIN_FILE, Origin, decode_origin
 
 RECORD = "perdure_uncommitted.json"

@@ -41,6 +41,7 @@ from ..directory import (
     steps_in,
     tracked_step,
     whole_root,
+    without_plain,
 )
 from ..divergence import store_divergence, without_last_good
 from ..framework import Framework
@@ -373,6 +374,8 @@ class PerdureWriter:
             if kept > 0:
                 every = config.save_interval or step
                 old = beyond_most_recent(self._root, step, kept, every, retain_interval=retain_interval)
+            if self._framework.spares_plain_checkpoints:
+                old = without_plain(old)
             return [path for path in old if path.exists() and not is_perdures(path)]
 
         protection = store_divergence(config.save, step, keeps_one=kept == 1 or bool(previous))

@@ -68,10 +68,10 @@ def as_candidate(
     saved = checkpoint.origin or Origin()
     # An earlier whole checkpoint must not make a job repeat the end of a finished training.
     is_whole = is_resumable(checkpoint, current) or _ends_other_experiment(saved, checkpoint.step, current)
-    return Candidate(checkpoint, checkpoint.step, relation, is_whole=is_whole, attempt=_order_of(saved))
+    return Candidate(checkpoint, checkpoint.step, relation, is_whole=is_whole, attempt=order_of(saved))
 
 
-def _order_of(saved: Origin) -> tuple[float, ...]:
+def order_of(saved: Origin) -> tuple[float, ...]:
     """Return `Candidate.attempt`, which begins with the attempt's start time.
 
     A training record makes these times rise even if a clock is set back. A job without a record relies on its clock.

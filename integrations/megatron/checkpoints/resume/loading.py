@@ -15,6 +15,7 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
+from .....checkpoint_io.directory.abandonment import abandonment_notice
 from .....checkpoint_io.format.names import committed_name
 from .....checkpoint_io.restore.locate import RestoreError
 from .....checkpoint_io.saving.standby import lacks_room
@@ -43,6 +44,7 @@ from .refusals import (
     DcpError,
     Options,
     load_or_refuse,
+    named_checkpoint,
     named_options,
     options_beside_local,
     options_in,
@@ -314,6 +316,8 @@ class CheckpointLoad:
         if checkpoint.pretrained_checkpoint and not (root and has_trackers(Path(root))):
             root = checkpoint.pretrained_checkpoint
             loads_optimizer = False
+        if self._round.rank == 0 and root and (notice := abandonment_notice(named_checkpoint(root, checkpoint))):
+            warn_once(self._round, notice)
         read_options = partial(named_options, root, checkpoint)
         with accepting_delayed_scaling() if self._names_own_save() else nullcontext():
             return load_or_refuse(load, self._framework, read_options, loads_optimizer=loads_optimizer)

@@ -8,8 +8,8 @@ import os
 from pathlib import Path
 
 from .....checkpoint_io.format.names import TRACKER
-from .....checkpoint_io.storage.commits.tracker import read_tracker
-from ..directory import point_trackers, read_origin, tracked_step, visible_damage
+from .....checkpoint_io.storage.commits.tracker import point_trackers, read_tracker
+from ..directory import read_origin, tracked_step, visible_damage
 from ..native_format import UNCOMMITTED, store_origin
 from ..origin import ORIGIN_FILE, ResumeCandidate
 

@@ -235,11 +235,15 @@ def _without_sizes(saved: Options) -> Options:
 
 
 def named_options(root: str | None, options: CheckpointOptions) -> Options:
-    """Return the options of the checkpoint that Megatron loads from `root`, which may also be that checkpoint."""
+    return options_in(named_checkpoint(root, options))
+
+
+def named_checkpoint(root: str | None, options: CheckpointOptions) -> Path:
+    """Return the checkpoint that Megatron loads from `root`, which may also be that checkpoint."""
     path = Path(str(root))
     if not has_trackers(path):
-        return options_in(path)
+        return path
     step = options.ckpt_step or tracked_step(path)
     if step < 0 and (path / RELEASE).exists():
-        return options_in(path / RELEASE)
-    return options_in(path / committed_name(max(step, 0)))
+        return path / RELEASE
+    return path / committed_name(max(step, 0))

@@ -2,12 +2,12 @@
 
 from pathlib import Path
 
+from .....checkpoint_io.directory.abandonment import finished_steps
 from .....checkpoint_io.format.names import DCP_METADATA
 from .....worker_runtime import Round
 from ...commands import OWN_ROLLBACK
 from ...protocols import CheckpointOptions
 from ..directory import content_damage, has_unlisted_files, is_perdures, read_origin, visible_damage
-from ..megatron_writer.rollback import finished_steps
 from ..origin import Origin, ResumeCandidate
 from .load_decision import LoadDecision, is_own, judge
 

@@ -2,6 +2,7 @@
 
 from perdure.controller.core.state.operator import RequestPhase
 from perdure.controller.core.state.phase import JobPhase
+from perdure.protocol.checkpoints import SaveEvent, SaveId, SaveReport, Tier
 from perdure.protocol.control.operator_request import Action
 
 from ..harness_with_operator import OperatedHarness
@@ -49,8 +50,16 @@ def roll_back(core, step, *, is_recorded=True):
     ask(core, step)
     come_back(core)
     assert core.outcome() is None
-    core.stored = core.orders("n0").training if is_recorded else None
-    core.report_inventory("n0", included_step=step)
+    if is_recorded:
+        store_record(core)
+
+
+def store_record(core):
+    """Do what a checkpoint daemon does with a rollback that has taken effect."""
+    core.stored = core.orders("n0").training
+    if core.stored is not None and core.stored.unmarked_until is None:
+        last = core.stored.rollbacks[-1]
+        core.report_saves("n0", SaveReport(SaveId(last.step, last.attempt_id, 0), SaveEvent.ROLLED_BACK, Tier.DURABLE))
 
 
 def next_attempt(core, **knobs):

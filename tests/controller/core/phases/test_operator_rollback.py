@@ -127,6 +127,7 @@ def test_a_rollback_that_could_be_ignored_is_refused(prepare, reason):
 def test_a_rollback_that_the_home_has_not_stored_is_no_success():
     core = trained()
     roll_back(core, 10, is_recorded=False)
+    core.wait()
     assert core.outcome().startswith("ERROR the steps after 10 are abandoned")
     assert "/old has not stored the rollback" in core.outcome()
 
@@ -278,6 +279,23 @@ def test_a_later_attempt_does_not_recommend_the_abandoned_step():
     core.published(15)
     lines = next_attempt(core).logged("older_branch")
     assert lines == ["resuming from step 15, not step 36, which a rollback has abandoned"]
+
+
+def test_the_command_returns_without_a_scan():
+    core = trained()
+    roll_back(core, 10)
+    assert (core.orders("n0").search, core.outcome()) == (None, Mentions("after 10 are abandoned"))
+
+
+def test_a_rollback_whose_first_step_never_ends_abandons_nothing():
+    core = trained()
+    ask(core, 10)
+    reenter(core)
+    while core.outcome() is None:
+        core.wait()
+    assert core.outcome() == Mentions("ERROR", "no step", "undone")
+    reenter(core)
+    assert core.resumed == next_attempt(core).resumed == (36, "durable")
 
 
 def test_a_scan_that_never_ends_fails_the_command_but_not_the_job():

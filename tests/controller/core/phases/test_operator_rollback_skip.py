@@ -12,7 +12,7 @@ from perdure.protocol.skips import Experiment, SkipOptions, SkipRange
 
 from ....mentions import Mentions
 from . import test_operator_rollback_with_megatron as megatrons_writer
-from .rollbacks import come_back, next_attempt, reenter, roll_back, save_present, trained
+from .rollbacks import come_back, next_attempt, reenter, roll_back, save_present, store_record, trained
 
 BRIDGE = SkipOptions(0, 100_000, own=(2,), is_bridge=True, has_tracker=False, experiment=Experiment("recipe", "job"))
 
@@ -37,8 +37,7 @@ def go_back(core, step, *ranges):
 def skip(core, step, *ranges):
     go_back(core, step, *ranges)
     come_back(core)
-    core.stored = core.orders("n0").training
-    core.report_inventory("n0", included_step=step)
+    store_record(core)
 
 
 def skipped(core):
@@ -149,8 +148,8 @@ def test_only_another_experiment_that_starts_over_discards_the_range(is_new_star
     assert bool(later.logged("skip")) == bool(expected)
 
 
-def test_with_megatrons_writer_the_range_is_stored_once_the_directory_has_the_rollback():
-    """The command has given up by then, because the first step is late."""
+@pytest.mark.parametrize("is_late", [False, True])
+def test_with_megatrons_writer_one_record_has_the_range_and_the_rollback(is_late):
     core = megatrons_writer.trained()
     core.do(BRIDGE)
     request(core, 10, (12, 15))
@@ -158,11 +157,21 @@ def test_with_megatrons_writer_the_range_is_stored_once_the_directory_has_the_ro
     core.reply(35, 35)
     core.do(FrameworkCheckpoint(36, core.index, seconds=1.0, is_kept=True))
     reenter(core)
-    while core.outcome() is None:
-        core.wait()
     assert (skipped(core), skipped(next_attempt(core))) == ([(12, 15)], [])
+    if is_late:
+        while core.outcome() is None:
+            core.wait()
+        reenter(core)
+        assert (skipped(core), megatrons_writer.order(core).base, core.orders("n0").training.rollbacks) == (
+            [],
+            None,
+            (),
+        )
+        return
+    core.reply(-1, -1)
+    assert (skipped(next_attempt(core)), core.orders("n0").training.unmarked_until) == ([(12, 15)], 36)
     megatrons_writer.record(core)
-    assert skipped(next_attempt(core)) == [(12, 15)]
+    assert (skipped(next_attempt(core)), core.orders("n0").training.unmarked_until) == ([(12, 15)], None)
 
 
 @pytest.mark.parametrize(("options", "reason"), [(BRIDGE, "keeps no record"), (None, "cannot skip a step")])

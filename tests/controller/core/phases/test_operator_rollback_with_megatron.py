@@ -11,7 +11,7 @@ from perdure.protocol.divergence import LossReport, LossState
 
 from ....mentions import Mentions
 from ..harness_with_operator import OperatedHarness
-from .rollbacks import next_attempt, reenter
+from .rollbacks import next_attempt, reenter, store_record
 
 both_kinds = pytest.mark.parametrize("save", ["/old", None])
 
@@ -42,8 +42,7 @@ def go_back(core, step=10):
 
 def record(core, step=10):
     core.do(FrameworkCheckpoint(step, core.index))
-    core.stored = core.orders("n0").training
-    core.report_inventory("n0", included_step=step)
+    store_record(core)
 
 
 @both_kinds
