@@ -169,6 +169,18 @@ def test_a_script_without_steps_succeeds_after_a_while():
     assert (core.outcome(), core.now - began) == (Mentions("no steps"), pytest.approx(STEPLESS_S, abs=1))
 
 
+def test_a_loop_that_never_checks_for_a_stop_does_not_hold_the_command():
+    core = OperatedHarness().open()
+    core.ask(Action.RELOAD, waits=True, arguments=("lr=1",))
+    for slot in core.assigned:
+        core.passed(slot, -1)
+    assert core.outcome() is None
+    core.wait()
+    assert core.outcome() == Mentions("ERROR", "restarts when")
+    raises(core)
+    assert arguments_of(core) == ("lr=1",)
+
+
 def test_a_job_that_ends_meanwhile_answers():
     core = reloaded(OperatedHarness().open())
     core.stop_at_once()
