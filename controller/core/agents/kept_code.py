@@ -10,6 +10,7 @@ from ....protocol.arguments import shown
 from ....protocol.exit_codes import ExitCode
 from ....protocol.log_events.faults import KeptCodeEvent
 from ....protocol.reports.kept_code import CodeOrders, CodeReport, Launch
+from ..state.dropped_arguments import warn_of_dropped
 from ..state.editions import Edition
 from ..state.job_state import JobState
 from ..state.phase import ENDING, IN_THE_FUNCTION
@@ -49,13 +50,10 @@ def _first_edition(job: JobState, launch: Launch) -> Edition:
         edition = previous
     elif launch.digest in previous.requeued_commands:
         edition = replace(edition, arguments=previous.arguments)
-    appended = f"the arguments that `perdure reload` has appended ({shown(previous.arguments)})"
     if edition.arguments:
-        job.log(KeptCodeEvent(f"the requeue keeps {appended}"))
+        job.log(KeptCodeEvent(f"the requeue keeps what a reload has appended: {shown(edition.arguments)}"))
     elif previous.arguments:
-        text = f"this launch takes only its own command line, without {appended}"
-        fix = f"if it lacks them, run {job.recommended('reload')} with them again"
-        job.log(KeptCodeEvent(f"{text}; {fix}", level="warning"))
+        warn_of_dropped(job, shown(previous.arguments))
     return edition
 
 
@@ -89,7 +87,7 @@ def shared_orders(job: JobState) -> CodeOrders:
     if editions.current is None:
         return CodeOrders()
     before_reload = 0 if editions.reload is None else editions.reload.before.id
-    return CodeOrders(editions.id, before_reload, len(editions.current.digests), arguments=editions.current.arguments)
+    return CodeOrders(editions.id, before_reload, len(editions.current.digests), arguments=editions.arguments)
 
 
 def own_orders(job: JobState, agent: str, shared: CodeOrders) -> CodeOrders:

@@ -64,7 +64,7 @@ def _refusal_of_arguments(job: JobState, request: OperatorRequest) -> str:
         why = "so it may not pass arguments on: put them into your shell script, and reload without arguments"
         return f"the command of agent {state.without_arguments} is no Python program, {why}"
     words = [*request.arguments, *(word for each in state.requested for word in each.request.arguments)]
-    words += () if state.current is None else state.current.arguments
+    words += state.arguments
     size = sum(len(word.encode()) + 1 for word in words)
     if size > ARGUMENTS_BYTES:
         return f"the appended arguments would have {size} bytes, and may have {ARGUMENTS_BYTES}: put them into a file"
@@ -187,8 +187,7 @@ def _conclude(job: JobState, reload: Reload, evidence: str) -> bool:
     if job.completed > reload.progress[0]:
         evidence = "the training has completed"
     text = f"{evidence} with the present code"
-    assert job.editions.current is not None
-    if arguments := job.editions.current.arguments:
+    if arguments := job.editions.arguments:
         text += f" and the appended arguments {shown(arguments)}, which a new launch needs on its command line"
     for each in editions.close_reload(job):
         if each.request.values:

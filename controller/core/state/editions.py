@@ -87,6 +87,11 @@ class Editions(msgspec.Struct):
     ends_with_attempt: bool = False
     """Whether a person has stopped the job, so that the next attempt takes the present files."""
     is_stopped_for_requeue: bool = False
+    has_warned_of_dropped: bool = False
+
+    @property
+    def arguments(self) -> tuple[str, ...]:
+        return () if self.current is None else self.current.arguments
 
     @property
     def has_gone_back(self) -> bool:
