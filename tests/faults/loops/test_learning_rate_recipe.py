@@ -6,14 +6,16 @@ import pytest
 import torch
 from torch.optim import lr_scheduler
 
-from ...tree import ROOT
+from ...training_recipes import LOOP, Recipes
 from ...warm import WITH_TORCH, WarmPopen
 from ..decorated_trainers import PRELOADED
 from ..framework_scripts import DEADLINE_S, OFFLINE
 
-PAGE = (ROOT / "docs" / "training.md").read_text()
-RECIPE = PAGE.partition("### With perdure's loop or Hugging Face")[2].partition("\n## ")[0]
-SCALE, LOOP, CALLBACK = re.findall(r"```python\n(.*?)```", RECIPE.replace("41000", "4").replace("100000", "10"), re.S)
+STEPS = {"41000": 4, "100000": 10}
+SCALE, OWN_LOOP, CALLBACK = (
+    Recipes(LOOP, STEPS).python("A lower learning rate", having)
+    for having in ("def scale", "perdure.steps", "Callback")
+)
 
 HEAD = """
 import os, torch, transformers, perdure
@@ -54,7 +56,7 @@ def position():
     return trainer.state.global_step + 1, trainer.optimizer.param_groups[0]["lr"]
 """
 SCRIPTS = {
-    "loop": (WITH_LOOP + re.sub(r" +if .*\n.*\n", "", LOOP), WITH_LOOP + SCALE + LOOP),
+    "loop": (WITH_LOOP + re.sub(r" +if .*\n.*\n", "", OWN_LOOP), WITH_LOOP + SCALE + OWN_LOOP),
     "huggingface": (WITH_TRAINER + "trainer.train()", WITH_TRAINER + SCALE + CALLBACK + "trainer.train()"),
 }
 
@@ -72,7 +74,9 @@ def test_the_rates_are_halved_once_after_a_rollback(launch, tmp_path, monkeypatc
     before, after = (source.replace('"out"', f'"{tmp_path}/out"') for source in SCRIPTS[framework])
     options = {"head": HEAD, "nproc": 1, "framework": framework, "save": tmp_path / "saves", "save_interval": 4}
     original = rates_of(launch(before, env=OFFLINE, on_busy="wait", **options))
-    job = launch(after, env=OFFLINE | {"FAILS": "1", "RATE": "0.001"}, ckpt_step=4, **options)
+    recipes = Recipes(LOOP, STEPS | {"/data/llama": options["save"]})
+    recipes.run("Rolling back", "rollback 41000 --save")
+    job = launch(after, env=OFFLINE | {"FAILS": "1", "RATE": "0.001"}, **options)
     assert rates_of(job) == {step: original[step] / 2 for step in range(5, 11)}
     assert "OSError: injected" in job.output()
     advice = [line["text"] for line in job.log() if "although this job starts with" in line["text"]]

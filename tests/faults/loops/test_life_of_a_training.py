@@ -1,12 +1,11 @@
-"""A training in perdure's loop goes through the tasks of docs/training.md, with that page's commands.
+"""A training in perdure's loop goes through the tasks of docs/training.md, with that page's scripts.
 
-The spike, the rate, the milestones and the evaluation from an event have their own tests.
+The spike, the rate and the evaluation from an event have their own tests.
 """
 
 import json
 import stat
-import subprocess
-import sys
+from functools import partial
 
 import pytest
 import torch
@@ -14,9 +13,8 @@ from safetensors.torch import load_file
 
 from perdure.protocol.exit_codes import ExitCode
 
-from ...training_recipes import Recipes
-from ...warm import run_warm
-from ..operator_commands import begin, outcome, perdure, steps_in
+from ...training_recipes import LOOP, Recipes
+from ..operator_commands import steps_in
 
 READ_BY_OTHERS = stat.S_IRGRP | stat.S_IROTH
 SETUP = """
@@ -52,6 +50,7 @@ for step, batch in perdure.steps(last_step, loader=loader, model=model, optimize
     optimizer.step()
     optimizer.zero_grad()
     scheduler.step()
+    time.sleep(0.05)  # a step's duration
     if torch.distributed.get_rank() == 0:
         Path(f"step-{step}.json").write_text(json.dumps(trained_state()))
 """
@@ -67,69 +66,71 @@ def states_of(job):
 def test_the_recipes_work_in_turn(launch, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     sizes = {"--nproc 8": "--nproc 2", "--nproc 4": "--nproc 1", "iter_0041000": "iter_0000004", "41000": 4}
-    recipes = Recipes(sizes | {"/data/": f"{tmp_path}/"})
+    recipes = Recipes(LOOP, sizes | {"12500": 4, "/data/": f"{tmp_path}/"})
     save, hold = tmp_path / "llama", tmp_path / "hold"
+    jobs = []
 
-    def start(words, *, end=12, samples=80, hold="nothing"):
-        _perdure, _run, *options, _script = words
-        options += ["--run-dir", "run", "--save-interval", "4", "--on-busy", "wait", "--"]
+    def start(words, *, end=12, samples=80, hold="nothing", run_dir=None):
+        *options, _script = words
+        options += ["--run-dir", str(run_dir or "run"), "--save-interval", "4", "--on-busy", "wait", "--"]
         env = {"END": str(end), "SAMPLES": str(samples), "HOLD": str(hold)}
-        return launch(TRAINING, head=SETUP, launcher=lambda _: options, env=env)
+        jobs.append(launch(TRAINING, head=SETUP, launcher=lambda _: options, env=env, run_dir=run_dir))
+        return jobs[-1]
 
     def train(words, **changes):
         job = start(words, **changes)
         assert job.wait_end() == 0, job.output()
         return states_of(job)
 
-    def run_command(title, having):
-        code, output = perdure(first, *recipes.command(title, having)[1:])
-        assert code == 0, output
-
     hold.touch()
-    first = start(["perdure", "run", "--nproc", "2", "--save", str(save), "train.py"], hold=hold)
+    usual = ["--nproc", "2", "--save", str(save), "train.py"]
+    first = start(usual, end=10**6, hold=hold)
     first.wait_log("checkpoint", "step 4 ")
-    first.wait_for((first.folder / "step-5.json").exists, "step 5")
 
-    # An export and a branch, while the job runs
-    run_command("Exporting or converting the model", "export")
+    # An export, a branch and a mark, while the job runs
+    recipes.run("Exporting or converting the model", "export")
     exported = {name: each.tolist() for name, each in load_file("my-model/model.safetensors").items()}
-    assert exported == states_of(first)[4]["weights"]
-    run_command("A branch from an older step", "checkpoints copy")
-    branch = train(recipes.command("A branch from an older step", " train.py"))
+    at_step_4 = json.loads((first.folder / "step-4.json").read_text())
+    assert exported == at_step_4["weights"]
+    recipes.run("A branch from an older step", "checkpoints copy", run=train)
+    branch = states_of(jobs[-1])
     assert sorted(branch) == [*range(5, 13)]
     assert steps_in(save) == [4]
+    recipes.run("Milestones", "unkeep", first)
 
-    assert recipes.command("Other GPUs", "stop") == ["perdure", "stop", "JOB"]
-    stop = begin(first, "stop")
-    first.wait_log("stop_step")
     hold.unlink()
-    outcome(stop)
-    first.wait_end()
-    stopped_at = max(states_of(first))
+    first.wait_log("checkpoint", "step 8 ")
+    assert "resumes from step 4" in recipes.run("Rolling back", "rollback 41000 JOB", first)
 
-    # Handing over
-    readers = {path.stat().st_mode & READ_BY_OTHERS for path in (save, *save.rglob("*"))}
-    assert len(readers) == 1, "whoever can read the directory can copy all of it"
-    subprocess.run(recipes.command("Handing a training over", "cp -a"), check=True)
-    handed_over = train(recipes.command("Handing a training over", " train.py"))
-    assert handed_over == {step: branch[step] for step in range(stopped_at + 1, 13)}
+    # Other GPUs, in the same run directory
+    def train_on(words):
+        stopped_at = json.loads((first.run_dir / "verdict.json").read_text())["safe_step"]
+        assert sorted(train(words, end=stopped_at + 2, run_dir=first.run_dir)) == [stopped_at + 1, stopped_at + 2]
 
-    assert sorted(train(recipes.command("Other GPUs", " train.py"))) == [*range(stopped_at + 1, 13)]
+    recipes.run("Other GPUs", "stop", first, run=train_on)
+    assert first.wait_end() == ExitCode.TERMINATED
 
     # Another blend
-    blend = recipes.command("Another blend of data", " train.py")
-    without_option = [word for word in blend if word not in ("--inexact-data", "allow")]
-    refused = start(without_option, end=14, samples=120)
+    newest = max(states_of(jobs[-1]))
+    refused = start(usual, end=newest + 1, samples=120)
     assert refused.wait_end() == ExitCode.STATE_MISMATCH, refused.output()
-    assert sorted(train(blend, end=14, samples=120)) == [13, 14]
-    assert sorted(train(without_option, end=16, samples=120)) == [15, 16]
+    recipes.run("Another blend of data", "--inexact-data", run=partial(train, end=newest + 1, samples=120))
+    assert sorted(states_of(jobs[-1])) == [newest + 1]
+    assert sorted(train(usual, end=newest + 2, samples=120)) == [newest + 2]
+
+    # A rollback without a job, which the successor's copy has too
+    recipes.run("Rolling back", "rollback 41000 --save")
+    recipes.run("Rolling back", "prune")
+    assert steps_in(save) == [4]
+    readers = {path.stat().st_mode & READ_BY_OTHERS for path in (save, *save.rglob("*"))}
+    assert len(readers) == 1, "whoever can read the directory can copy all of it"
+    recipes.run("Handing a training over", "cp -a", run=train)
+    assert states_of(jobs[-1]) == branch
 
     # Leaving
-    _python, *conversion = recipes.command("Leaving perdure", "dcp_to_torch")
-    converted = run_warm([sys.executable, *conversion], cwd=tmp_path)
-    assert converted.returncode == 0, converted.stderr
+    recipes.run("Leaving perdure", "dcp_to_torch")
     script = {}
     exec(SETUP, script)
     script["model"] = torch.nn.ModuleDict({"module": script["layers"]})  # has the names of DDP
     exec(recipes.python("Leaving perdure"), script)
-    assert script["trained_state"]() == states_of(first)[4]
+    assert script["trained_state"]() == at_step_4

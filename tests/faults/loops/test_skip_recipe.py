@@ -4,11 +4,11 @@ import re
 
 import pytest
 
-from ...tree import ROOT
+from ...training_recipes import LOOP, Recipes
 from ..operator_commands import ask
 
-SECTION = (ROOT / "docs" / "training.md").read_text().partition("## A loss spike")[2]
-RECIPE = re.search(r"```python\n(.*?)```", SECTION, re.S)[1].replace("41001", "5").replace("41200", "17")
+recipes = Recipes(LOOP, {"41000": 4, "41001": 5, "41200": 17})
+RECIPE = recipes.python("A loss spike")
 HEAD = """
 import os, time, torch, torch.distributed as dist, perdure
 from torch.utils.data import DataLoader, DistributedSampler
@@ -47,8 +47,7 @@ def test_a_reload_and_a_rollback_give_the_bits_of_a_run_that_has_always_skipped(
 
     script = tmp_path / "job0" / "train.py"
     script.write_text(script.read_text().replace(WITHOUT_SKIP, RECIPE))
-    ask(job, "reload")
-    ask(job, "rollback", 4)
+    recipes.run("A loss spike", "reload", job)
     job.wait_for(lambda: len(weights_at_step_20(job)) == 4, "step 20 again")
     ask(job, "stop")
     job.wait_end()

@@ -2,7 +2,7 @@
 
 A test copies this file, and edits the copy. Further options:
 
-overrides: words such as "checkpoint.save=null"
+overrides: words such as "checkpoint.save=null"; further arguments are overrides too
 converts: Python code that runs in place of the training
 """
 
@@ -32,6 +32,11 @@ def configuration(blocks, original=tiny_bridge.configuration):
     return process_config_with_overrides(config, cli_overrides=overrides)
 
 
+class Faults(tiny_bridge.Faults):
+    def on_train_step_end(self, context):
+        self.report("step", context)
+
+
 def convert(code):
     tiny_bridge.hugging_face_model("qwen")  # imports the converter
     converter = sys.modules["megatron.bridge.models.conversion.auto_bridge"]
@@ -43,10 +48,11 @@ def convert(code):
 
 if __name__ == "__main__":
     given = json.loads(sys.argv[1])
-    overrides = given.pop("overrides", [])
+    overrides = [*given.pop("overrides", []), *sys.argv[2:]]
     if given.get("enable", True):
         perdure.megatron.enable()
     tiny_bridge.configuration = configuration
+    tiny_bridge.Faults = Faults
     if "converts" in given:
         convert(given["converts"])
     else:
