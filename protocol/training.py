@@ -151,6 +151,7 @@ class TrainingRecord(msgspec.Struct, frozen=True, omit_defaults=True):
         disowned: The latest attempts that may have saved to another directory of the same path as the home.
         repeating: The latest attempts whose lower steps are no sign of a rollback. An earlier attempt's checkpoint was
             out of their reach, or they have quarantined it to try an older one.
+        appended: What `perdure reload` had appended to `arguments`, as the log shows it.
         unmarked_until: The newest step in Megatron's directory, as long as that does not show the last of `rollbacks`.
     """
 
@@ -186,6 +187,7 @@ class TrainingRecord(msgspec.Struct, frozen=True, omit_defaults=True):
     repeating: tuple[int, ...] = ()
     skip_ranges: tuple[SkipRange, ...] = ()
     unmarked_until: int | None = None
+    appended: str = ""
 
     @property
     def version(self) -> int:

@@ -8,7 +8,7 @@ An option that is only added or left out may be `--evaluate`, so that gets a war
 With the same arguments, an option may come from an edited file or a variable, so the ranks compare the learning rates.
 """
 
-from .....protocol.arguments import changed_names, with_other_values
+from .....protocol.arguments import changed_names, shown, with_other_values
 from .....protocol.checkpoints import SaveId
 from .....protocol.config.given_sections import DEFAULT_LIMITS
 from .....protocol.control.script_requests import TrainingPhase
@@ -17,12 +17,15 @@ from .....protocol.log_events.checkpoints import TrainingEvent
 from .....protocol.remarks import Topic
 from .....protocol.training import TrainingRecord
 from ...state import wording
+from ...state.dropped_arguments import warn_of_dropped
 from ...state.job_state import JobState
 from ..tracking import extras
 
 
 def note_changes(job: JobState, record: TrainingRecord) -> None:
     """Record and log which arguments differ from those of the launch that has saved last."""
+    if record.appended and not job.editions.arguments:
+        warn_of_dropped(job, record.appended)
     if not record.arguments:
         return
     if names := changed_names(record.arguments, job.training.arguments):
@@ -33,8 +36,9 @@ def note_changes(job: JobState, record: TrainingRecord) -> None:
 def note_saved(job: JobState) -> None:
     """Record this launch's arguments, now that it has saved. An evaluation or a refused launch never does."""
     record = job.training.record
-    if record is not None and record.arguments != job.training.arguments:
-        job.training.revise(record, arguments=job.training.arguments)
+    appended = shown(job.editions.arguments)
+    if record is not None and (record.arguments, record.appended) != (job.training.arguments, appended):
+        job.training.revise(record, arguments=job.training.arguments, appended=appended)
         job.touch_all()
 
 

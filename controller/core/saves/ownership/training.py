@@ -193,7 +193,7 @@ def _record_in_home(job: JobState, scan: TrainingScan, durable: set[SaveId]) -> 
         return new
     if scan.is_copy:
         job.log(TrainingEvent(f"{scan.home} is a copy of {stored.directory}, and is now a training of its own"))
-        new = replace(new, arguments=stored.arguments, heirs=stored.heirs, skips=stored.skips)
+        new = replace(new, arguments=stored.arguments, appended=stored.appended, heirs=stored.heirs, skips=stored.skips)
         new = replace(new, divergences=stored.divergences, longest_setup_s=stored.longest_setup_s)
         new = replace(new, longest_first_step_s=stored.longest_first_step_s, begun_function=stored.begun_function)
         new = replace(new, exactness=stored.exactness, skip_ranges=stored.skip_ranges)

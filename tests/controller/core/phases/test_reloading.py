@@ -218,3 +218,11 @@ def test_what_the_job_cannot_take_is_refused_before_the_ranks_stop(fields, is_sh
     core.do(Attached(core.hello("n1", launch=Launch(may_ignore_arguments=is_shell))))
     core.ask(Action.RELOAD, waits=True, **fields)
     assert (core.outcome(), core.order("n0").hold) == (Mentions("ERROR", error), False)
+
+
+def test_a_launch_in_another_run_directory_names_the_arguments_that_it_drops():
+    core = reloaded(OperatedHarness().open(), arguments=("lr=1e-4",))
+    finish_step(core)
+    core.published(STEP + 1)
+    second = OperatedHarness(stored=core.state.training.record).open()
+    assert second.logged("kept_code") == [Mentions("without", "lr=1e-4")]
