@@ -14,14 +14,14 @@ from ..protocol.exit_codes import ExitCode
 from ..protocol.host.text import USER_TEXT_LIMIT, excerpt
 from .short_help import ShortHelp
 
-TORCHRUN: dict[str, str] = {
-    "nproc-per-node": "use --nproc",
-    "nnodes": "use --agents",
-    "max-restarts": "use --num-in-job-restarts; training progress resets that count",
-    "local-addr": "use --advertise",
-    **dict.fromkeys(("tee", "redirects", "log-dir", "local-ranks-filter", "role"), "pass it to `perdure run`"),
+TORCHRUN: dict[str, tuple[str, ...]] = {
+    "nproc-per-node": ("--nproc",),
+    "nnodes": ("--agents", "--nodes"),
+    "max-restarts": ("--num-in-job-restarts; training progress resets that count",),
+    "local-addr": ("--advertise",),
+    **dict.fromkeys(("tee", "redirects", "log-dir", "local-ranks-filter", "role"), ()),
 }
-"""Advice for torchrun options in commands other than `perdure run`, which accepts them all."""
+"""What may replace a torchrun option in commands other than `perdure run`, which accepts them all."""
 
 
 HELP_COLUMNS, OPTION_COLUMNS = 100, 27
@@ -143,7 +143,8 @@ def _unknown_option_message(word: str, known: Sequence[str]) -> str:
     flag = word.partition("=")[0]
     name = flag.lstrip("-").replace("_", "-")
     if name in TORCHRUN:
-        return f"{flag} is an option of torchrun: {TORCHRUN[name]}"
+        fixes = (f"use {other}" for other in TORCHRUN[name] if other.partition(";")[0] in known)
+        return f"{flag} is an option of torchrun: {next(fixes, 'pass it to `perdure run`')}"
     if name.startswith("ft-") and "--ft-cfg-path" not in known:
         return f"{flag} is an option of ft_launcher: pass it to `perdure run`"
     meant = nearest("--" + name, known)

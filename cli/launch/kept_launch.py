@@ -126,7 +126,7 @@ def _find_earlier(args: argparse.Namespace, environ: Mapping[str, str], command:
         files = read_files(run_dir)
         if files is None or not is_same_training(args, environ, files):
             continue
-        if any(edition.launch_with(digest_of(command, save)) for save in (files.save, None)):
+        if any(edition.passes_settings_to(digest_of(command, save)) for save in (files.save, None)):
             return _Earlier(edition.launches, files)
     return _Earlier(launches)
 

@@ -243,7 +243,8 @@ def _mount_violations(directories: list[Path]) -> list[Violation]:
     for path in directories:
         refresh_lookup(path)
     rule = "every task must see this directory of the batch script, or what the job writes there would be lost"
-    fix = "use a shared file system, and mount it at the same path with --srun container-mounts, or --bind in --prefix"
+    options = "`perdure slurm --srun container-mounts`, or --bind in its --prefix"
+    fix = f"use a shared file system, and mount it at the same path with {options}"
     return [Violation((), rule, fix, str(path)) for path in directories if not os.path.isdir(path)]
 
 

@@ -117,7 +117,7 @@ def continued_edition(run_dir: Path) -> Edition | None:
     end, past = _latest_counts(run_dir)
     if end is not None and end.code not in (*REQUEUE_CODES, ExitCode.TERMINATED):
         return None
-    if past.edition is None or not past.edition.launches:
+    if past.edition is None or not (past.edition.launches or past.edition.requeued_commands):
         return None
     return past.edition
 

@@ -46,6 +46,9 @@ _RESERVE_MINIMUM = 64 << 10
 
 _WRITE_CHUNK = 1 << 20
 
+PRIVATE = 0o600
+"""The mode of the files that hold the arguments of `perdure reload`, which may be secret."""
+
 
 class OtherJob(JournalError):
     """The journal belongs to the job with the ID `job`."""
@@ -99,7 +102,7 @@ class Journal:
         parts = [snapshot[start : start + RECORD_LIMIT] for start in range(0, len(snapshot), RECORD_LIMIT)]
         header = replace(header, snapshot_records=len(parts))
         end = 0
-        fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_TRUNC, 0o644)
+        fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_TRUNC, PRIVATE)
         try:
             for payload in (encode_header(header), *parts):
                 record = frame(end, payload)
@@ -278,7 +281,7 @@ def _open_regular(path: Path, flags: int) -> int:
 
 
 def _create(path: Path, header: JournalHeader) -> None:
-    write_atomic(path, frame(0, encode_header(header)), 0o644, alone=True)
+    write_atomic(path, frame(0, encode_header(header)), PRIVATE, alone=True)
     sync_directory(path.parent)
 
 

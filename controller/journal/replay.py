@@ -26,7 +26,7 @@ from ..core.state.phase import JobPhase
 from ..log.logbook import Logbook
 from .counts import encode_counts
 from .format import JournalError, JournalHeader
-from .journal import Journal, new_header, read_header, reading, require_job
+from .journal import PRIVATE, Journal, new_header, read_header, reading, require_job
 from .leadership import Leadership
 from .run_directory import RunDirectory, RunDirectoryError
 from .snapshot import RULES, SnapshotError, decode_state, take_snapshot
@@ -223,7 +223,7 @@ class ReplayedJob:
         """Queue `retries.json` for writing, if the counts have changed."""
         if self.job.state.incarnation and (counts := encode_counts(self.job.state)) != self._counts:
             self._counts = counts
-            self.journal.keep(self._directory.counts.name, counts)
+            self.journal.keep(self._directory.counts.name, counts, PRIVATE)
 
     async def publish(self, path: Path, content: bytes) -> None:
         """Write a file of the run directory and keep it there. A failure is logged, and the write is retried."""

@@ -69,6 +69,8 @@ def test_a_bad_command_line_is_a_usage_error(words: list[str], capsys: pytest.Ca
     ("line", "said"),
     [
         ("controller --tee 3", "--tee is an option of torchrun: pass it to `perdure run`"),
+        ("slurm --nnodes 2", "--nnodes is an option of torchrun: use --nodes"),
+        ("doctor --local-addr n0", "--local-addr is an option of torchrun: pass it to `perdure run`"),
         ("controller --ft-log-level=INFO", "--ft-log-level is an option of ft_launcher: pass it to `perdure run`"),
         ("run --ft-log-levl=INFO t.py", "unknown option --ft-log-levl; did you mean --ft-log-level?"),
         ("controller --max-restarts 3", "--max-restarts is an option of torchrun: use --num-in-job-restarts;"),

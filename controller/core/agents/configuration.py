@@ -41,7 +41,7 @@ def note_edits(job: JobState, values: Mapping[str, Value]) -> None:
 def refusal(job: JobState, hello: Hello) -> str:
     """Return why the agent's settings prevent it from joining, or an empty string."""
     kept = None if job.editions.is_chosen else job.editions.current
-    if job.ignores_edits and kept is not None and kept.launch_with(hello.launch.digest) is None:
+    if job.ignores_edits and kept is not None and not kept.passes_settings_to(hello.launch.digest):
         return (
             f"the controller has kept the settings files of the previous attempt, but agent {hello.agent} has another "
             "command: launch the job again, which then takes the present files"

@@ -14,7 +14,8 @@ class Edition(msgspec.Struct, frozen=True, omit_defaults=True):
     launches: The commands of the agents that have run it.
     digests: Those of the kept files, by path. They serve the nodes that do not find the files in their run directory.
     arguments: What `perdure reload` has appended to each of those commands.
-    requeued_commands: After `perdure stop --requeue`, the digests of the commands that inherit only `arguments`.
+    requeued_commands: After `perdure stop --requeue`, the digests of the commands that inherit `arguments` and the
+        settings files, but not the code.
     """
 
     id: int
@@ -25,6 +26,10 @@ class Edition(msgspec.Struct, frozen=True, omit_defaults=True):
 
     def launch_with(self, digest: str) -> Launch | None:
         return next((launch for launch in self.launches if launch.digest == digest), None)
+
+    def passes_settings_to(self, digest: str) -> bool:
+        """Whether a start with this command is a requeue, which keeps the settings files."""
+        return self.launch_with(digest) is not None or digest in self.requeued_commands
 
 
 class ReloadRequest(msgspec.Struct, frozen=True):
@@ -124,7 +129,7 @@ class Editions(msgspec.Struct):
         edition = self.current if self.reload is None else self.reload.before
         if edition is None or not self.ends_with_attempt:
             return edition
-        if not edition.arguments:
+        if not edition.arguments and not self.is_stopped_for_requeue:
             return None
         # No command continues an edition without launches.
         commands = self.commands if self.is_stopped_for_requeue else ()

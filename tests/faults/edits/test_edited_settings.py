@@ -43,6 +43,10 @@ def test_only_a_reload_takes_an_edit_and_a_requeue_continues_its_own_training(la
     output = unwrapped(ask(job, "reload", "--", "--lr", "2"))
     assert output == Mentions("ignoring", "most_recent_k = 1", "appended", "--lr 2")
     assert steps_in(save)[0] == 2
+    assert {path.name for path in job.run_dir.iterdir() if path.is_file() and not path.stat().st_mode & 0o077} >= {
+        "journal",
+        "retries.json",
+    }
 
     for count in (1000, 500):  # the value of an earlier reload is not one of `perdure set`
         write(tmp_path, first + f"most_recent_k = {count}\nskip_bad_batches = 1\n")
@@ -50,13 +54,14 @@ def test_only_a_reload_takes_an_edit_and_a_requeue_continues_its_own_training(la
         assert output == Mentions("ignoring", "skip_bad_batches", "taking", f"most_recent_k = {count}")
 
     write(tmp_path, 'save = "second"\nsave_interval = 2\nmost_recent_k = 1\n')
-    job.signal_agent(signal.SIGUSR1)
-    assert job.wait_end() == 75
-    reached = steps_in(save)[-1]
-    starts = len(job.events("resumed"))
-    job.start()
-    assert resumed(starts).more["step"] == reached
-    assert warnings(job) == [Mentions("second", "first", "most_recent_k = 1 (was 500)", "another experiment")]
+    for requeue in (lambda: job.signal_agent(signal.SIGUSR1), lambda: ask(job, "stop", "--requeue")):
+        requeue()
+        assert job.wait_end() == 75
+        reached = steps_in(save)[-1]
+        starts = len(job.events("resumed"))
+        job.start()
+        assert resumed(starts).more["step"] == reached
+        assert warnings(job) == [Mentions("second", "first", "most_recent_k = 1 (was 500)", "another experiment")]
     assert steps_in(save)[0] == 2
     assert not (job.folder / "second").exists()
 

@@ -44,7 +44,7 @@ def test_milestones_outlast_a_kill_and_a_rollback(launch, tmp_path):
     assert job.finish() == 0, job.output()
     (last,) = {each.more["step"] for each in job.events("result")}
     assert [step for step in steps_in(save) if step <= last] == [*range(10, last, 10), last]
-    assert len(list(save.glob("iter_0000020.kept-*"))) == 1
+    assert len(list(save.glob("kept_0000020.*"))) == 1
 
 
 def test_the_recipe_evaluates_each_checkpoint_once_through_a_failover(launch, tmp_path):

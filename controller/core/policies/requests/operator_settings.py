@@ -134,19 +134,16 @@ def store(job: JobState, names: list[str]) -> None:
 
 
 def with_changes(job: JobState, event: Opened) -> tuple[Settings, Mapping[str, str]]:
-    """Return a new controller's settings and their sources, with the changes of this attempt or of earlier ones."""
+    """Return the settings with which an attempt begins and their sources, with the changes of earlier attempts."""
     state = job.operator
-    if not job.incarnation:
-        state.stored = _inherited(job, event)
-        state.launched = event.settings
-        state.values = as_fields({name: change.value for name, change in state.stored.items()})
-        if state.values:
-            state.values |= derived_timeouts(replace(event.settings, **state.values), {*event.sources, *state.values})
+    state.stored = _inherited(job, event)
+    state.launched = event.settings
+    state.values = as_fields({name: change.value for name, change in state.stored.items()})
+    if state.values:
+        state.values |= derived_timeouts(replace(event.settings, **state.values), {*event.sources, *state.values})
     if state.stored or event.changed:
         job.commands.append(KeepSettings(dict(state.stored)))
-    own = {*state.stored, *(name for name, source in job.sources.items() if source == OPERATOR)}
-    values = {name: value for name, value in state.values.items() if name in own or name not in event.sources}
-    return replace(event.settings, **values), {**event.sources, **dict.fromkeys(sorted(own), OPERATOR)}
+    return replace(event.settings, **state.values), {**event.sources, **dict.fromkeys(sorted(state.stored), OPERATOR)}
 
 
 def _inherited(job: JobState, event: Opened) -> dict[str, ChangedSetting]:

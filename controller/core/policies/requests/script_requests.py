@@ -252,18 +252,6 @@ def merged(job: JobState, asked: Mapping[str, Value]) -> Settings:
     return replace(job.settings, **as_fields({name: asked[name] for name in free}))
 
 
-def with_script_settings(
-    job: JobState, settings: Settings, sources: Mapping[str, str]
-) -> tuple[Settings, Mapping[str, str]]:
-    """Return a new controller's settings and sources with those of the script, which does not send them again."""
-    kept = {name: source for name, source in job.sources.items() if source in (SCRIPT, IMPLIED) and name not in sources}
-    settings = replace(settings, **{name: getattr(job.settings, name) for name in kept})
-    if SECTIONS in kept:
-        settings = replace(settings, given_sections=job.settings.given_sections)
-    job.script.changed = {name: getattr(settings, name) for name in job.script.changed}
-    return settings, {**sources, **kept}
-
-
 def _conflicts(settings: Settings) -> list[Violation]:
     return [*order_violations(settings), *world_violations(settings), *skip_violations(settings)]
 
