@@ -54,7 +54,7 @@ def test_only_a_reload_takes_an_edit_and_a_requeue_continues_its_own_training(la
         assert output == Mentions("ignoring", "skip_bad_batches", "taking", f"most_recent_k = {count}")
 
     write(tmp_path, 'save = "second"\nsave_interval = 2\nmost_recent_k = 1\n')
-    for requeue in (lambda: job.signal_agent(signal.SIGUSR1), lambda: ask(job, "stop", "--requeue")):
+    for requeue in (lambda: job.signal_agent(signal.SIGUSR1), lambda: perdure(job, "stop", "--requeue", job.run_dir)):
         requeue()
         assert job.wait_end() == 75
         reached = steps_in(save)[-1]
