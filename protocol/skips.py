@@ -3,7 +3,7 @@
 Steps count from 1, as in the log and in Megatron's `iterations_to_skip`.
 """
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 
 import msgspec
 from msgspec.structs import replace
@@ -80,6 +80,22 @@ def up_to(ranges: Iterable[SkipRange], step: int) -> tuple[SkipRange, ...]:
 def after(ranges: Iterable[SkipRange], step: int) -> tuple[SkipRange, ...]:
     """Return the parts of `ranges` that are after `step`."""
     return tuple(replace(each, first=max(each.first, step + 1)) for each in ranges if each.last > step)
+
+
+def for_rollback(ranges: Iterable[SkipRange], step: int, given: Sequence[SkipRange]) -> tuple[SkipRange, ...]:
+    """Return the ranges after a rollback to `step`. Those `given` to it replace what `ranges` have after that step."""
+    return merged([*up_to(ranges, step), *given]) if given else tuple(ranges)
+
+
+def describe_change(former: Iterable[SkipRange], present: Iterable[SkipRange], step: int) -> str:
+    """Return a suffix for the answer of a rollback to `step`, with the ranges that lie ahead, and the dropped ones."""
+    ahead = after(present, step)
+    text = f"; the training skips {describe(ahead)}" if ahead else ""
+    former_ahead = after(former, step)
+    dropped = [old for old in former_ahead if not any(new.first <= old.first and old.last <= new.last for new in ahead)]
+    if dropped:
+        text += f"; the earlier --skip of {describe(dropped)} no longer applies"
+    return text
 
 
 def refusal_of_ranges(ranges: Iterable[SkipRange], step: int, last_step: int | None) -> str | None:

@@ -85,7 +85,9 @@ class Rollback(msgspec.Struct, frozen=True, omit_defaults=True):
     launched_with: Only for `perdure rollback`: the job's `ckpt_step` and `rollback_id`, which count as carried out.
     is_frameworks: The framework has written that checkpoint. `base_attempt_id` is then the last attempt whose
         checkpoints in `save` precede it, or 0.
-    skip_ranges: Only while it is pending: the training's ranges once it has taken effect. Empty if they stay the same.
+    skip_ranges: Only while it is pending: the training's ranges once it has taken effect. None if they stay the same.
+    former_ranges: Those of the branch that it has left, for a return to that branch.
+    is_without_job: `perdure rollback --save` has made it, so no job has run with `attempt_id`.
     """
 
     step: int
@@ -94,7 +96,9 @@ class Rollback(msgspec.Struct, frozen=True, omit_defaults=True):
     rollback_id: int | None = None
     launched_with: tuple[int | None, int | None] | None = None
     is_frameworks: bool = False
-    skip_ranges: tuple[SkipRange, ...] = ()
+    skip_ranges: tuple[SkipRange, ...] | None = None
+    former_ranges: tuple[SkipRange, ...] | None = None
+    is_without_job: bool = False
 
     def abandons(self, step: int, attempt_id: int, function: int = 0) -> bool:
         """Whether a checkpoint is on the branch that this rollback has left. The base is one of function 0."""
@@ -197,7 +201,7 @@ class TrainingRecord(msgspec.Struct, frozen=True, omit_defaults=True):
     @property
     def own_skip_ranges(self) -> tuple[SkipRange, ...]:
         """The ranges that the attempt itself skips, which follows its pending rollback."""
-        if self.pending is not None and self.pending.skip_ranges:
+        if self.pending is not None and self.pending.skip_ranges is not None:
             return self.pending.skip_ranges
         return self.skip_ranges
 
@@ -255,8 +259,16 @@ class TrainingRecord(msgspec.Struct, frozen=True, omit_defaults=True):
         if (pending := self.pending) is None:
             return self
         earlier = (rollback for rollback in self.rollbacks if rollback.attempt_id <= pending.base_attempt_id)
-        rollbacks = (*earlier, replace(pending, skip_ranges=()))[-ROLLBACKS_KEPT:]
+        rollbacks = (*earlier, replace(pending, skip_ranges=None, former_ranges=self.skip_ranges))[-ROLLBACKS_KEPT:]
         return replace(self, rollbacks=rollbacks, pending=None, is_step_used=True, skip_ranges=self.own_skip_ranges)
+
+    def ranges_of_abandoned(self, step: int, attempt_id: int | None) -> tuple[SkipRange, ...] | None:
+        """Return the ranges of an abandoned checkpoint's branch, if they are known. Megatron's has no attempt ID."""
+        if attempt_id is None:
+            leaving = [each for each in reversed(self.rollbacks) if each.step < step]
+        else:
+            leaving = [each for each in self.rollbacks if each.abandons(step, attempt_id)]
+        return leaving[0].former_ranges if leaving else None
 
     @property
     def served(self) -> tuple[int | None, int | None] | None:

@@ -10,11 +10,12 @@ from typing import NamedTuple
 
 from ..storage.location import Location, storage
 from .names import DCP_METADATA
+from .torch_records import metadata_digest
 
 ABANDONED = "ABANDONED"
 """The mark of a checkpoint on a branch that a rollback has left; see `directory/abandonment.py`.
 
-It contains the numbers of an `Abandonment`. Before release 0.12 it had only the first.
+It contains the numbers of an `Abandonment`, and `_identity`. Before release 0.12 it had only the first number.
 """
 BAD = "BAD"
 CERTIFIED = "CERTIFIED"
@@ -34,7 +35,7 @@ QUARANTINED = "QUARANTINED"
 _ANY_BAD = re.compile(BAD + r"(-\d{1,9})?")
 _REASON_LIMIT = 1000
 _SAVED_AGAIN_S = 1.0
-"""A checkpoint whose last file is this much younger than its mark ABANDONED has been saved again."""
+"""A checkpoint whose last file is this much younger than its mark ABANDONED has been saved again, or copied."""
 
 
 def mark_bad(directory: Location, why: str, rank: int = -1) -> None:
@@ -61,13 +62,15 @@ def write_abandonment(directory: Location, content: Abandonment | None) -> None:
     if content is None:
         (directory / ABANDONED).unlink(missing_ok=True)
     else:
-        storage(directory / ABANDONED).write(f"{content.shared} {content.branch}\n".encode())
+        storage(directory / ABANDONED).write(f"{content.shared} {content.branch} {_identity(directory)}\n".encode())
 
 
-def read_abandonment(directory: Location) -> Abandonment | None:
+def read_abandonment(directory: Location, *, verifies: bool = False) -> Abandonment | None:
     """Return a checkpoint's mark ABANDONED, or None if it has no valid one. Raises OSError.
 
     Plain Megatron overwrites a checkpoint in place, and leaves the mark of the earlier one there.
+
+    verifies: rely on no file time, which a copy may have changed. That reads the checkpoint's index.
     """
     mark = storage(directory / ABANDONED)
     try:
@@ -75,12 +78,23 @@ def read_abandonment(directory: Location) -> Abandonment | None:
         words = mark.read_limited().split()
     except (FileNotFoundError, NotADirectoryError):
         return None
+    is_saved_again = False
     with suppress(FileNotFoundError):
-        if storage(directory / DCP_METADATA).stat().modified > marked_at + _SAVED_AGAIN_S:
-            return None
-    if not all(word.isdigit() for word in words):  # a user has made the mark
+        is_saved_again = storage(directory / DCP_METADATA).stat().modified > marked_at + _SAVED_AGAIN_S
+    numbers, identity = words[:2], words[2:]
+    if identity and (verifies or is_saved_again):
+        is_saved_again = identity != [_identity(directory).encode()]
+    if is_saved_again:
+        return None
+    if not all(word.isdigit() for word in numbers):  # a user has made the mark
         return Abandonment()
-    return Abandonment(*map(int, words[:2]))
+    return Abandonment(*map(int, numbers))
+
+
+def _identity(directory: Location) -> str:
+    """Return the random ID that torch has given to the save, or a dash for one of perdure's writer."""
+    found = metadata_digest(directory)
+    return "-" if found is None else found.save_id
 
 
 def judgements_among(names: Iterable[str]) -> list[str]:

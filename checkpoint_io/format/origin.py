@@ -15,6 +15,7 @@ class StoredOrigin(msgspec.Struct):
     options: dict[str, object] = {}
     created: float = 0.0
     lacks: tuple[str, ...] = ()
+    first_step: int = 0
     last_step: int | None = None
 
 

@@ -359,6 +359,11 @@ def do_prune(args: argparse.Namespace, directories: TierDirectories) -> ExitCode
         if directories.save is None:
             raise UsageError("only the directory of durable checkpoints records rollbacks; pass it with --save")
         to_delete = abandoned(rows, directories.save)
+        for row in rows:
+            if row.is_abandoned and row not in to_delete:
+                print_lines(
+                    f"leaving {row.name}: the training may have returned to its branch; if not, delete it by hand"
+                )
     elif args.step is None:
         to_delete = outdated(rows, args.keep, args.save_retain_interval or directories.retain_interval)
     else:

@@ -18,9 +18,9 @@ from msgspec.structs import replace
 from ...checkpoint_io.directory.catalog import scan_durable
 from ...checkpoint_io.directory.local_scan import scan_local
 from ...checkpoint_io.directory.private_listing import implied_directories
-from ...checkpoint_io.directory.training_file import IN_HOME, read_training
+from ...checkpoint_io.directory.training_file import IN_HOME, is_copy, read_training
 from ...checkpoint_io.format.marks import CERTIFIED, KEEP, read_abandonment
-from ...checkpoint_io.format.names import SUPERSEDED
+from ...checkpoint_io.format.names import DCP_METADATA, SUPERSEDED
 from ...checkpoint_io.format.shards import read_manifest
 from ...checkpoint_io.format.sidecar import BadFormat
 from ...checkpoint_io.storage.commits.found import FoundKind, FoundSave, age_s
@@ -60,7 +60,7 @@ class Row(msgspec.Struct, kw_only=True):
     """The reason why the checkpoint is damaged or incomplete, otherwise empty."""
     world_size: int
     age: float
-    """Seconds since any file of the checkpoint was modified."""
+    """Seconds since the checkpoint was committed, or else since any of its files was modified."""
     replicas: int | None = None
     """The number of nodes that hold the least replicated shard; None on the durable tier."""
     verified: bool | None = None
@@ -208,11 +208,13 @@ def implied_rows(save: Location, local: Path | None) -> list[Row]:
     return sorted(rows, key=lambda row: row.step)
 
 
-def mark_unused(rows: Iterable[Row], save: Location) -> None:
+def mark_unused(rows: Sequence[Row], save: Location) -> None:
     """Mark the checkpoints that a job with the durable directory `save` would not resume from, and divergences."""
     file = read_training(save / IN_HOME)
     record = file.training if file else None
     divergences = {each.function: each for each in record.divergences} if record else {}
+    # The local checkpoints that the record of a copy lists are those of the original.
+    lacks_local = record is not None and any(row.tier is Tier.LOCAL for row in rows) and is_copy(save, record)
     for row in rows:
         row.divergence = divergences.get(row.found[0].function)
         if row.tier is Tier.DURABLE and not row.found[0].unsure:
@@ -220,7 +222,7 @@ def mark_unused(rows: Iterable[Row], save: Location) -> None:
         if row.save is None:
             continue
         is_own = record.owns(row.save.attempt_id) if record else training_id_of(row.save.attempt_id) == NO_ID
-        if row.tier is Tier.LOCAL and not is_own:
+        if row.tier is Tier.LOCAL and (lacks_local or not is_own):
             row.is_foreign = True
         elif record is not None:
             if record.rollbacks:  # the marks follow the record, and may be behind it
@@ -243,6 +245,10 @@ def last_good(rows: Iterable[Row], divergence: Divergence) -> int | None:
 def durable_row(found: FoundSave) -> Row:
     known = found.kind is FoundKind.COMMITTED and found.nbytes
     nbytes, age = (found.nbytes, found.age) if known else measure(found.path)
+    index = storage(found.path / DCP_METADATA).mounted_path()
+    if index is not None and found.kind is not FoundKind.SAVING:
+        with suppress(OSError):  # a mark changes the time of the directory
+            age = age_s(index.stat().st_mtime)
     # A bad checkpoint that was renamed to make room for a good one of the same step needs no attention.
     superseded = found.kind is FoundKind.OTHER and found.bad
     return Row(

@@ -13,7 +13,7 @@ Rules:
 7. An extra checkpoint, such as a rescue or a final copy, never displaces a regular one.
 8. While the training's loss is not finite, each tier keeps its last good checkpoint, unless that step is given.
 9. `--abandoned` deletes what a rollback has abandoned, whatever its other marks and its writer, if the training has
-   another checkpoint.
+   another checkpoint. It leaves those to whose branch the training may have returned without removing their marks.
 """
 
 from collections.abc import Sequence
@@ -22,6 +22,7 @@ from ...checkpoint_io.directory.prune import prune
 from ...checkpoint_io.format.keep_mark import CheckpointKept, unkeep
 from ...checkpoint_io.format.marks import read_abandonment
 from ...checkpoint_io.format.names import SUPERSEDED, committed_name
+from ...checkpoint_io.format.origin import read_origin
 from ...checkpoint_io.format.shards import is_unsure, read_uncommitted
 from ...checkpoint_io.format.sidecar import BadFormat
 from ...checkpoint_io.storage.commits.found import FoundKind
@@ -85,15 +86,29 @@ def series_of(row: Row) -> tuple[int, int]:
 
 
 def abandoned(rows: Sequence[Row], save: Location) -> list[Row]:
-    """Return what rule 9 deletes among `rows` and in `SUPERSEDED`. Raises CommandError, OSError."""
-    tracked = committed_name(read_tracker(save) or 0)  # a user may have edited that file, which Megatron then follows
-    chosen = [row for row in rows if row.is_abandoned and row.name != tracked]
+    """Return what rule 9 deletes among `rows` and in `SUPERSEDED`. Raises CommandError, BadFormat, OSError."""
+    tracked = read_tracker(save) or 0
+    first_step = read_origin(save / committed_name(tracked)).first_step
+    chosen = [row for row in rows if row.is_abandoned and not _may_be_on_branch(row, tracked, first_step)]
     chosen = [row for row in chosen if not any(found.is_uploaded for found in row.found)]
     chosen += replaced_rows(save)
     if chosen and not any(row.tier is Tier.DURABLE and row.complete and not row.is_abandoned for row in rows):
         fix = "go back to one of them with `perdure rollback`, or delete them by hand"
         raise CommandError(f"{save} has only abandoned checkpoints, so nothing was deleted: {fix}")
     return chosen
+
+
+def _may_be_on_branch(row: Row, tracked: int, first_step: int) -> bool:
+    """first_step: where Megatron's own `ckpt_step`, which changes no mark, may have let the training continue."""
+    if row.tier is Tier.LOCAL:
+        return False
+    if row.step <= first_step or row.name == committed_name(tracked):  # a user may have edited the tracker file
+        return True
+    if row.save is not None:
+        return False
+    mark = read_abandonment(row.directory, verifies=True)
+    # A return of release 0.11, whose marks have no branch, has removed only the mark of its own step.
+    return mark is None or (mark.branch == 0 and row.step < tracked)
 
 
 def describe_abandoned(save: Location) -> str | None:
@@ -104,7 +119,7 @@ def describe_abandoned(save: Location) -> str | None:
     rows.sort(key=lambda row: (not row.is_kept, row.step))
     steps = [f"{row.step} (kept)" if row.is_kept else str(row.step) for row in rows]
     total = size(sum(row.nbytes for row in rows))
-    command = f"perdure checkpoints prune --abandoned --save {shell_word(str(save))}"
+    command = f"perdure checkpoints prune --abandoned --yes --save {shell_word(str(save))}"
     return f"abandoned checkpoints ({total}): {first_few(steps, STEPS_SHOWN)}; to delete them, run `{command}`"
 
 

@@ -16,7 +16,7 @@ from ...checkpoint_io.directory import training_file
 from ...checkpoint_io.directory.abandonment import finished_steps, mark_by_record, mark_by_step
 from ...checkpoint_io.directory.claim import DirectoryClaim, DirectoryInUse, live_owner
 from ...checkpoint_io.directory.training_file import IN_HOME, read_training, write_training
-from ...checkpoint_io.format.marks import KEEP
+from ...checkpoint_io.format.marks import KEEP, read_abandonment
 from ...checkpoint_io.format.names import MCORE_METADATA, ORIGIN_FILE
 from ...checkpoint_io.format.origin import read_origin
 from ...checkpoint_io.storage.commits.copy_source import Progress
@@ -27,7 +27,7 @@ from ...checkpoint_io.storage.location import Location, storage
 from ...protocol.checkpoints import JobIdentity
 from ...protocol.exit_codes import ExitCode
 from ...protocol.host.process_id import this_process
-from ...protocol.skips import SkipRange, after, describe, merged, refusal_of_ranges, up_to
+from ...protocol.skips import SkipRange, describe_change, for_rollback, refusal_of_ranges
 from ...protocol.training import Rollback, TrainingRecord, new_attempt_id, new_training_id
 from ..printing import CommandError
 from .exporting import newest_row
@@ -49,14 +49,16 @@ def roll_back(save: Location, step: int, ranges: Sequence[SkipRange], progress: 
         base = _choose_base(save, rows, step, ranges)
         if (base.save, base.nbytes) != (verified.save, verified.nbytes):
             raise CommandError(f"a job has saved step {step} again meanwhile; nothing has changed: try again")
-        newest = newest_row(rows) or base
+        kept = _checkpoint_to_keep(save, rows, base)
         record = _next_record(save, rows, base, ranges)
-        _store(save, record, rows, base, newest)
-    outcome = f"the steps after {step} are abandoned, and the next job in {save} resumes from step {step}"
-    if ahead := after(record.skip_ranges, step):
-        outcome += f"; the training skips {describe(ahead)}"
-    if newest is not base:
-        outcome += f"; step {newest.step} is exempt from most_recent_k"
+        _store(save, record, rows, base, kept)
+    change = f"the steps after {step} are abandoned"
+    if base.is_abandoned:
+        change = f"the branch of step {step} is valid again"
+    outcome = f"{change}, and the next job in {save} resumes from step {step}"
+    outcome += describe_change(record.rollbacks[-1].former_ranges or (), record.skip_ranges, step)
+    if kept is not None:
+        outcome += f"; step {kept.step} is exempt from most_recent_k"
     return outcome
 
 
@@ -93,6 +95,22 @@ def _choose_base(save: Location, rows: Sequence[Row], step: int, ranges: Sequenc
     return base
 
 
+def _newest(save: Location, rows: Sequence[Row]) -> Row | None:
+    """Return the checkpoint from which the training would continue. Megatron ignores those beyond its tracker file."""
+    tracked = read_tracker(save) or 0
+    return newest_row([row for row in rows if row.kind is not FoundKind.FOREIGN or row.step <= tracked])
+
+
+def _checkpoint_to_keep(save: Location, rows: Sequence[Row], base: Row) -> Row | None:
+    """Return the training's newest checkpoint, unless it is on the branch of `base` too."""
+    newest = _newest(save, rows)
+    mark = read_abandonment(base.directory)
+    shared_step = base.step if mark is None else mark.shared
+    if newest is None or newest is base or newest.step <= shared_step:
+        return None
+    return newest
+
+
 def _refusal(save: Location, rows: Sequence[Row], base: Row) -> str | None:
     fix = "start a job with the trainer's own option for the checkpoint, such as checkpoint.ckpt_step"
     if moved := training_file.read_moved(save):
@@ -108,7 +126,7 @@ def _refusal(save: Location, rows: Sequence[Row], base: Row) -> str | None:
     origin = read_origin(base.directory)
     if origin.lacks:
         return f"step {base.step} was saved without {' and '.join(origin.lacks)}, so no job can continue it exactly"
-    newest = read_origin((newest_row(rows) or base).directory)
+    newest = read_origin((_newest(save, rows) or base).directory)
     if newest.options and newest.options != origin.options:
         return f"step {base.step} was saved with other load options than the training's newest checkpoint: {fix}"
     return None
@@ -145,7 +163,10 @@ def _next_record(save: Location, rows: Sequence[Row], base: Row, ranges: Sequenc
         record = record.with_rollback_in_effect()  # its job was killed before it could record that
     latest_id = max([*record.attempt_ids, *(each.attempt_id for each in saves)], default=0)
     attempt_id = new_attempt_id(record.id, int(time.time()), latest_id)
-    skip_ranges = merged([*up_to(record.skip_ranges, base.step), *ranges]) if ranges else ()
+    of_branch = None
+    if base.is_abandoned:
+        of_branch = record.ranges_of_abandoned(base.step, None if base.save is None else base.save.attempt_id)
+    skip_ranges = for_rollback(record.skip_ranges if of_branch is None else of_branch, base.step, ranges)
     rollback = Rollback(
         base.step,
         _base_attempt_id(rows, base),
@@ -153,6 +174,7 @@ def _next_record(save: Location, rows: Sequence[Row], base: Row, ranges: Sequenc
         launched_with=record.served or (None, None),
         is_frameworks=base.save is None,
         skip_ranges=skip_ranges,
+        is_without_job=True,
     )
     record = replace(record, pending=rollback, attempt_ids=(*record.attempt_ids, attempt_id), revision=0)
     record = replace(record, has_ended=True, ended_early=True, is_paused=True, setback=None, unmarked_until=None)
@@ -166,14 +188,14 @@ def _base_attempt_id(rows: Sequence[Row], base: Row) -> int:
     return max((save.attempt_id for save in earlier if save is not None), default=0)
 
 
-def _store(save: Location, record: TrainingRecord, rows: Sequence[Row], base: Row, newest: Row) -> None:
+def _store(save: Location, record: TrainingRecord, rows: Sequence[Row], base: Row, kept: Row | None) -> None:
     """Write `record`, and make the marks and the tracker files follow it."""
     path = save / IN_HOME
     has_megatrons = _has_megatrons(save, rows)
     with ExitStack() as undo:
-        if newest is not base and not newest.is_kept:
-            storage(newest.directory / KEEP).create_empty()
-            undo.callback(storage(newest.directory / KEEP).remove)
+        if kept is not None and not kept.is_kept:
+            storage(kept.directory / KEEP).create_empty()
+            undo.callback(storage(kept.directory / KEEP).remove)
         if path.exists():
             undo.callback(storage(path).write, storage(path).read_limited())
         else:

@@ -110,7 +110,9 @@ def read(
             raise
         error = found
         own, chosen, notes = _load(args, environ, _with_empty_files(args, environ, earlier.files))
-    digest = digest_of(command, None if is_by_address else chosen.settings.save)
+    digest = digest_of(command, chosen.settings.save)
+    if is_by_address and all(launch.digest != digest for launch in earlier.launches):  # as release 0.11 has stored it
+        digest = digest_of(command, None)
     repeated = (launch for launch in earlier.launches if launch.digest == digest and chosen.settings.keep_code)
     return AgentLaunch(own, chosen, notes, digest, next(repeated, None), error)
 

@@ -4,6 +4,7 @@ Rules:
 1. A file that now names another `save` belongs to another experiment, so none of the edits is the job's.
 2. An edit does not replace a value from the environment, the command line or `perdure set`.
 3. A running job does not take the deletion of a line, because the script's own value may have to apply instead.
+4. Nor does it take a lower `most_recent_k`. The edit may be meant for another experiment, and a deletion is final.
 """
 
 import re
@@ -118,8 +119,15 @@ def _edits_of(files: SettingsFiles, run_dir: Path, environ: Mapping[str, str]) -
             obstacle = f"a running job cannot change that: run {stop}, and launch the job again"
         elif name not in new:
             obstacle = "a running job needs a value: write one into the file, or stop the job and launch it again"
+        elif name == "most_recent_k" and _keeps_fewer(new[name], old.get(name)):
+            command = f"perdure set most_recent_k={new[name]} {shell_word(str(run_dir))}"
+            obstacle = f"that deletes checkpoints: if it is meant for this job, run `{command}`"
         description = f"{name} = {_shown(name, new)} (was {_shown(name, old)})"
         yield Edit(name, new.get(name), path, description, obstacle, is_overridden)
+
+
+def _keeps_fewer(count: Value, before: Value) -> bool:
+    return isinstance(count, int) and (not isinstance(before, int) or count < before)
 
 
 def _toml_values(kept: TomlFile, environ: Mapping[str, str]) -> tuple[dict[str, Value], dict[str, Value]]:

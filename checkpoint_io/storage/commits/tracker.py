@@ -155,8 +155,9 @@ def _abandoned_steps(root: Location, saves: dict[int, SaveId | None], record: Tr
     remaining: list[SaveId] = []
     for step, save in saves.items():
         if save is None:
-            if read_abandonment(root / committed_name(step)) is not None:
-                abandoned.add(step)
+            with suppress(OSError):  # its inspection raises the error, if that step matters
+                if read_abandonment(root / committed_name(step)) is not None:
+                    abandoned.add(step)
         elif record is not None and record.abandons(step, save.attempt_id):
             abandoned.add(step)
         else:

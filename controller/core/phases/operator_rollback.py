@@ -27,6 +27,7 @@ from ....protocol.checkpoints import Resume, SaveId
 from ....protocol.control.rank_orders import StepQuestion
 from ....protocol.faults import ExpiredTimeout
 from ....protocol.log_events.checkpoints import RollbackEvent
+from ....protocol.skips import SkipRange
 from ....protocol.training import Rollback, new_attempt_id
 from ..policies.moves import plans
 from ..policies.nodes import move_conditions
@@ -216,7 +217,7 @@ def _roll_back(job: JobState, pending: PendingRequest, base: CheckpointRecord | 
     read_s = _read_limit_s(job, base)
     training.before_rollback = (training.record and training.record.pending, training.rollbacks, job.saves.suspicions)
     training.first_round = next_round
-    ranges = training.skip_ranges()
+    ranges = _ranges_of_branch(job, step, base)
     if base is None:
         _leave_frameworks_branch(job, step)
     else:
@@ -235,6 +236,16 @@ def _roll_back(job: JobState, pending: PendingRequest, base: CheckpointRecord | 
     pending.wait(job.now, start_s + read_s + skip_s + SLOWDOWN * known_s)
     job.log(RollbackEvent(f"{pending.title}: abandoning all steps after step {step}", step=step))
     job.touch_all()
+
+
+def _ranges_of_branch(job: JobState, step: int, base: CheckpointRecord | None) -> tuple[SkipRange, ...]:
+    record = job.training.record
+    ranges = None
+    if record is not None and base is not None:
+        ranges = record.ranges_of_abandoned(step, base.save.attempt_id)
+    elif record is not None and step > job.script.framework_step:  # only the ranks see the marks of lower steps
+        ranges = record.ranges_of_abandoned(step, None)
+    return job.training.skip_ranges() if ranges is None else ranges
 
 
 def _leave_frameworks_branch(job: JobState, step: int) -> None:

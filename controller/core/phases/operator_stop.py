@@ -110,8 +110,10 @@ def answer(job: JobState, stored: str | None) -> None:
     text = f"the job has ended with code {job.code}"
     if stored is not None:
         text += f"; {stored}"
+    refusal = ""
     if late := sorted(agent.name for agent in job.roster.attached):
-        text += f"; these agents have not exited within {EXIT_S:g} s: {wording.listing(late)}"
+        agents = wording.listing(late)
+        refusal = f"{text}, but these agents have not exited within {EXIT_S:g} s, and may still hold save: {agents}"
     for name in job.stop.stoppers:
-        job.answer(Answer(name, text=text))
+        job.answer(Answer(name, refusal, text=text))
     job.stop.stoppers.clear()

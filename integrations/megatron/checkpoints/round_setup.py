@@ -48,7 +48,7 @@ from .megatron_writer.whole_checkpoint import WholeCheckpoint, can_keep_whole
 from .origin import is_evaluation, omitted_state
 from .perdure_writer.writer import PerdureWriter, describe_delegation
 from .resume.check_notes import note_load
-from .resume.loading import CheckpointLoad
+from .resume.loading import CheckpointLoad, warn_if_abandoned
 from .resume.rollback_base import objection_to_base
 from .standbys.eligibility import StandbySupport, starts_elsewhere
 from .standbys.saving import MegatronStandbys
@@ -244,6 +244,7 @@ class CallCheckpoints:
         has_local = checkpoint.non_persistent_ckpt_type == "local"
         if not checkpoint.save and not has_local:
             declare_limits(round, checkpoint, {}, saves_itself=True)
+            warn_if_abandoned(round, checkpoint.load or checkpoint.pretrained_checkpoint, checkpoint)
             return None
         is_restart = round.index > unmodified_rounds() + len(self._earlier)
         repeat = sum(is_same_directory(save, self._save) for save in self._earlier)

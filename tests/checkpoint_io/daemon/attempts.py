@@ -30,8 +30,8 @@ def in_own_directory(tmp_path, monkeypatch):
 class Attempt(SavingHarness):
     """A job of two ranks that has started its first round, or has been refused."""
 
-    def __init__(self, save, element="", *, starts=True, **settings):
-        super().__init__((2,), replace(RANK, save=save, non_persistent_local_ckpt_dir="local", **settings))
+    def __init__(self, save, element="", *, starts=True, past=None, **settings):
+        super().__init__((2,), replace(RANK, save=save, non_persistent_local_ckpt_dir="local", **settings), past=past)
         self.identity = JobIdentity("token", "job", "run", element=element)
         if save:
             Path(save).mkdir(exist_ok=True)

@@ -12,7 +12,6 @@ import torch.distributed.checkpoint as dcp
 
 from perdure import checkpoint_io
 from perdure.checkpoint_io.directory import abandonment
-from perdure.checkpoint_io.directory.catalog import update_tracker
 from perdure.checkpoint_io.directory.claim import DirectoryClaim
 from perdure.checkpoint_io.directory.training_file import record_in
 from perdure.checkpoint_io.format.marks import ABANDONED, KEEP
@@ -20,6 +19,7 @@ from perdure.checkpoint_io.format.names import DCP_METADATA, SUPERSEDED, committ
 from perdure.checkpoint_io.storage.commits.tracker import point_trackers, read_tracker
 from perdure.cli.checkpoints import rolling_back
 from perdure.cli.main import main
+from perdure.controller.core.state.retries import AttemptCarryover
 from perdure.integrations.megatron.checkpoints.native_format import store_origin
 from perdure.integrations.megatron.checkpoints.origin import Origin, ResumeCandidate
 from perdure.protocol.checkpoints import JobIdentity
@@ -208,6 +208,15 @@ def test_the_ranges_are_recorded_and_a_later_skip_replaces_those_after_its_step(
     assert list(map(str, Attempt("save").order("n0").skip_ranges)) == ["14"]
 
 
+def test_a_return_brings_back_the_ranges_of_its_branch(capsys):
+    by_megatron(10, 20, 30)
+    roll_back(capsys, 20, "--skip", "41-45")
+    by_megatron(35)
+    assert roll_back(capsys, 10, "--skip", "11-15")[1] == Mentions("skips steps 11-15", "steps 41-45 no longer")
+    assert roll_back(capsys, 35)[1] == Mentions("valid again", "skips steps 41-45")
+    assert (list(map(str, record_in(SAVE).skip_ranges)), marked(KEEP)) == (["41-45"], [30, 35])
+
+
 def test_megatrons_other_checkpoints_in_save_are_abandoned_too(capsys):
     by_megatron(10)
     by_megatron(15, root=SAVE / "non_persistent")
@@ -235,19 +244,74 @@ def test_prune_leaves_a_training_that_has_no_other_checkpoint(capsys):
     assert call(capsys, "prune", "--abandoned", "--yes", SAVE) == (1, "", Mentions("only abandoned"))
 
 
+def test_prune_leaves_the_branch_to_which_megatrons_ckpt_step_has_returned(capsys):
+    by_megatron(10, 20, 30, 40)
+    roll_back(capsys, 10)
+    by_megatron(35, first_step=30)
+    assert call(capsys, "prune", "--abandoned", "--yes", SAVE)[1] == Mentions("leaving iter_0000020")
+    assert marked(DCP_METADATA) == [10, 20, 30, 35]
+
+
+def test_prune_leaves_what_a_return_of_release_0_11_has_not_unmarked(capsys):
+    by_megatron(10, 20, 30, 40)
+    for step in (20, 40):
+        (SAVE / committed_name(step) / ABANDONED).write_text("10\n")
+    point_trackers(SAVE, 30)
+    assert call(capsys, "prune", "--abandoned", "--yes", SAVE)[1] == Mentions("leaving iter_0000020")
+    assert marked(DCP_METADATA) == [10, 20, 30]
+
+
+def test_prune_in_a_copy_leaves_the_local_checkpoints_of_the_original(capsys):
+    by_perdure(10, 20, 25)
+    shutil.copytree(SAVE, "copy")
+    roll_back(capsys, 10, save="copy")
+    assert call(capsys, "prune", "--abandoned", "--yes", "--save", "copy", "--local", "local")[0] == 0
+    assert Attempt("save").step == 25
+
+
+def test_the_kept_checkpoint_is_the_one_that_megatron_would_load(capsys):
+    by_megatron(10, 50, 20)
+    roll_back(capsys, 10)
+    assert marked(KEEP) == [20]
+
+
 @both_writers
-def test_a_step_that_plain_megatron_has_saved_again_is_not_abandoned(capsys, train):
+def test_a_mark_holds_in_a_copy_whose_files_have_other_times(capsys, train):
+    train(10, 20)
+    roll_back(capsys, 10)
+    os.utime(SAVE / committed_name(20) / DCP_METADATA, (time.time() + 60,) * 2)
+    call(capsys, "prune", "--abandoned", "--yes", SAVE)
+    assert marked(DCP_METADATA) == [10]
+
+
+def test_the_next_attempt_does_not_inherit_the_highest_step(capsys):
+    past = AttemptCarryover(step=30)
+    by_perdure(10, 20, 30)
+    roll_back(capsys, 10)
+    assert [Attempt("save", past=past).state.past.step for _ in range(2)] == [-1, 30]
+
+
+@both_writers
+@pytest.mark.parametrize("later_s", [60, -60])
+def test_a_step_that_plain_megatron_has_saved_again_is_not_abandoned(capsys, train, later_s):
+    """A copy of the directory may give the mark the later time."""
     train(10, 20, 30)
     roll_back(capsys, 10)
     for step in (20, 30):
         checkpoint = SAVE / committed_name(step)
         dcp.save({"weight": torch.ones(4)}, checkpoint_id=checkpoint, no_dist=True)
-        os.utime(checkpoint / DCP_METADATA, (time.time() + 60,) * 2)
+        os.utime(checkpoint / DCP_METADATA, (time.time() + later_s,) * 2)
     point_trackers(SAVE, 30)
     Attempt("save")
-    update_tracker(SAVE)
     assert call(capsys, "prune", "--abandoned", "--yes", SAVE)[1] == Mentions("nothing to delete")
     assert read_tracker(SAVE) == 30
+
+
+def test_an_old_checkpoint_that_cannot_be_read_does_not_keep_the_tracker_from_following(capsys):
+    by_perdure(10, 20, 30)
+    shutil.rmtree(SAVE / committed_name(10))
+    (SAVE / committed_name(10)).symlink_to(committed_name(10))  # root can read any directory, but not a loop
+    assert (roll_back(capsys, 20)[0], read_tracker(SAVE)) == (0, 20)
 
 
 def test_a_load_and_an_export_say_that_the_step_is_abandoned(capsys):

@@ -30,8 +30,9 @@ class SavingHarness(CoreHarness):
         per_group: int = 0,
         per_node: int = 1,
         wall: float = 0.0,
+        past=None,
     ) -> None:
-        super().__init__(layout, settings, per_group=per_group, per_node=per_node, wall=wall)
+        super().__init__(layout, settings, per_group=per_group, per_node=per_node, wall=wall, past=past)
         self.inventory: dict[str, list[SaveReport]] = {}
 
     def open(self) -> SavingHarness:

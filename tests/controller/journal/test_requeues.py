@@ -65,5 +65,5 @@ def test_a_completed_training_binds_no_later_launch(tmp_path, first):
 @pytest.mark.parametrize(("hello", "waits"), [({}, True), ({"launch": Launch("another")}, False)])
 def test_an_operators_requeue_waits_although_it_takes_the_present_files(tmp_path, first, hello, waits):
     first.ask(Action.STOP, code=75)
-    assert first.state.past.edition is None
+    assert first.state.past.edition.launches == ()
     assert next_attempt_waits(tmp_path, first, 75, {}, **hello) is waits

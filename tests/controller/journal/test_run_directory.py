@@ -41,8 +41,8 @@ def test_the_umask_decides_who_may_read_the_directory(tmp_path: Path, umask: int
         os.umask(former)
     assert run.path.stat().st_mode & 0o7777 == mode
     assert (archived.path / "attempt-1").stat().st_mode & 0o7777 == mode
-    for name in ("journal", "verdict.json"):
-        assert (archived.path / "attempt-1" / name).stat().st_mode & 0o7777 == mode & 0o666
+    for name, expected in (("journal", 0o600), ("verdict.json", mode & 0o666)):
+        assert (archived.path / "attempt-1" / name).stat().st_mode & 0o7777 == expected
     assert os.listdir(run.path) == []
     RunDirectory(run.path)
     paths = (run.journal, run.endpoint, run.keys, run.lock, run.verdict, run.log, run.log_json)

@@ -31,7 +31,7 @@ def test_only_a_reload_takes_an_edit_and_a_requeue_continues_its_own_training(la
         return job.wait_for(lambda: job.events("resumed")[count:], "the next start")[0]
 
     first = 'save = "first"\nsave_interval = 2\nasync_save = false\n'
-    write(tmp_path, first)
+    write(tmp_path, first + "most_recent_k = 400\n")
     job = launch(HEAD + STEPS, nproc=1)
     save = job.folder / "first"
     job.wait_for(lambda: len(steps_in(save)) > 2, "three checkpoints")
@@ -39,16 +39,17 @@ def test_only_a_reload_takes_an_edit_and_a_requeue_continues_its_own_training(la
     os.kill(job.controller_pid(), signal.SIGKILL)
     job.wait_log("controller_back")
     ask(job, "checkpoint")
-    assert warnings(job) == [Mentions("most_recent_k = 1", "unset", "perdure reload")]
+    assert warnings(job) == [Mentions("most_recent_k = 1", "400", "perdure set")]
     output = unwrapped(ask(job, "reload", "--", "--lr", "2"))
     assert output == Mentions("ignoring", "most_recent_k = 1", "appended", "--lr 2")
+    assert unwrapped(ask(job, "reload")) == Mentions("ignoring", "most_recent_k = 1", "deletes checkpoints")
     assert steps_in(save)[0] == 2
     assert {path.name for path in job.run_dir.iterdir() if path.is_file() and not path.stat().st_mode & 0o077} >= {
         "journal",
         "retries.json",
     }
 
-    for count in (1000, 500):  # the value of an earlier reload is not one of `perdure set`
+    for count in (450, 500):  # the value of an earlier reload is not one of `perdure set`
         write(tmp_path, first + f"most_recent_k = {count}\nskip_bad_batches = 1\n")
         output = unwrapped(ask(job, "reload"))
         assert output == Mentions("ignoring", "skip_bad_batches", "taking", f"most_recent_k = {count}")
@@ -61,7 +62,7 @@ def test_only_a_reload_takes_an_edit_and_a_requeue_continues_its_own_training(la
         starts = len(job.events("resumed"))
         job.start()
         assert resumed(starts).more["step"] == reached
-        assert warnings(job) == [Mentions("second", "first", "most_recent_k = 1 (was 500)", "another experiment")]
+        assert warnings(job)[0] == Mentions("second", "first", "most_recent_k = 1 (was 500)", "another experiment")
     assert steps_in(save)[0] == 2
     assert not (job.folder / "second").exists()
 

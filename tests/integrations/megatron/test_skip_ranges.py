@@ -51,6 +51,10 @@ def test_the_next_job_follows_a_rollback_that_needed_no_job(pretrain, undisturbe
     assert resumed_from(second) == [0, 2]
     assert weights(second) == undisturbed(train=train | {"iterations_to_skip": [3, 4, 5]}, **QUIET)
     assert [path.name for path in root.rglob("iter_*") if not path.name[5:].isdigit()] == []
+    if writer == "perdure":
+        loading = {"save": None, "load": str(root), "ckpt_step": 7}
+        evaluation = options("dp", train=train, checkpoint=loading, validation={"skip_train": True})
+        assert lines(run(pretrain, evaluation, home="evaluation"), "abandoned") == [Mentions("iter_0000007")]
     assert perdure(second, "checkpoints", "prune", "--abandoned", "--yes", root)[0] == 0
     assert (steps_in(root), list(root.rglob(ABANDONED))) == ([2, 6, 8, 10], [])
 

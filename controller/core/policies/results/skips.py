@@ -10,7 +10,8 @@ Rules:
    to its next attempt. Only `skip_bad_batches=0` ignores them.
 5. Another experiment that starts over in the same `save` has other batches or weights, so it discards the skips.
 6. The ranges of `perdure rollback --skip` are the user's own decision, so only rule 5 applies to them. A later `--skip`
-   replaces what they have after its checkpoint. A rollback without that option keeps them.
+   replaces what they have after its checkpoint. A rollback without that option keeps them, and one to an abandoned
+   checkpoint brings back those of its branch.
 7. Those ranges are a warning only while one lies ahead, because Megatron alone would then train on its batches.
 """
 
@@ -29,10 +30,10 @@ from .....protocol.skips import (
     SkipRange,
     after,
     describe,
+    describe_change,
+    for_rollback,
     is_inherited,
-    merged,
     refusal_of_ranges,
-    up_to,
 )
 from ...state import failed_step
 from ...state.diagnoses import Case, CaseKey, Diagnosis
@@ -211,7 +212,7 @@ def add_to_rollback(job: JobState, request: OperatorRequest, ranges: tuple[SkipR
     if record is None or record.pending is None:
         return
     if request.skip_ranges and options is not None:
-        together = merged([*up_to(ranges, request.step), *request.skip_ranges])
+        together = for_rollback(ranges, request.step, request.skip_ranges)
         ranges = tuple(replace(each, experiment=options.experiment) for each in together)
     job.training.record = replace(record, pending=replace(record.pending, skip_ranges=ranges))
 
@@ -221,8 +222,8 @@ def announce_ranges(job: JobState, request: OperatorRequest) -> str:
     _update_remark(job)
     if request.skip_ranges and Topic.SKIPPED_STEPS in job.training.remarks:
         _log_remark(job, [], request.step)
-    ahead = after(_ranges(job), request.step)
-    return f"; the training skips {describe(ahead)}" if ahead else ""
+    former = next((last.former_ranges for last in job.training.rollbacks[-1:]), None)
+    return describe_change(former or (), _ranges(job), request.step)
 
 
 # ---- advice for a job that ends -------------------------------------------------------------------------------

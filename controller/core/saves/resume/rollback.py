@@ -59,6 +59,15 @@ def is_rollback_done(job: JobState, record: TrainingRecord) -> bool:
     return record.served == (job.settings.ckpt_step, job.settings.rollback_id)
 
 
+def follows_one_without_job(job: JobState) -> bool:
+    """Whether this attempt is the first after `perdure rollback --save`."""
+    record = job.training.record
+    if record is None or not record.rollbacks:
+        return False
+    last = record.rollbacks[-1]
+    return last.is_without_job and record.attempt_ids[-2:] == (last.attempt_id, job.attempt_id)
+
+
 def begin(job: JobState, base: SaveId) -> None:
     """Record that the first round goes back to the checkpoint `base`."""
     training = job.training

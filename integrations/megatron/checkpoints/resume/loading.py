@@ -29,6 +29,7 @@ from .....worker_runtime import Round
 from .....worker_runtime.resume_check.check import current_check
 from .....worker_runtime.training.job_requests import ScriptRefused, report_checkpoint_in
 from .....worker_runtime.training.runtime_notes import Experiment, is_device_failure, is_peer_error
+from ...protocols import CheckpointOptions
 from ...settings import warn_once
 from ..collectives import CannotResume, first_of_any_rank, from_rank_zero, gathered, refuse_resume
 from ..directory import LOAD_FAILED, has_trackers, is_perdures, save_roots, tracked_step
@@ -68,6 +69,12 @@ STEERED = (
 
 class DamagedCheckpoint(BaseException):
     """A checkpoint fails its checksums. Megatron-LM would catch an `Exception`, and exit with code 0."""
+
+
+def warn_if_abandoned(round: Round, root: str | None, options: CheckpointOptions) -> None:
+    """Warn if a rollback has abandoned the checkpoint that Megatron is about to load from `root`."""
+    if round.rank == 0 and root and (notice := abandonment_notice(named_checkpoint(root, options))):
+        warn_once(round, notice)
 
 
 class CheckpointLoad:
@@ -316,8 +323,7 @@ class CheckpointLoad:
         if checkpoint.pretrained_checkpoint and not (root and has_trackers(Path(root))):
             root = checkpoint.pretrained_checkpoint
             loads_optimizer = False
-        if self._round.rank == 0 and root and (notice := abandonment_notice(named_checkpoint(root, checkpoint))):
-            warn_once(self._round, notice)
+        warn_if_abandoned(self._round, root, checkpoint)
         read_options = partial(named_options, root, checkpoint)
         with accepting_delayed_scaling() if self._names_own_save() else nullcontext():
             return load_or_refuse(load, self._framework, read_options, loads_optimizer=loads_optimizer)

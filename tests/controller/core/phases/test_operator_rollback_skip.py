@@ -86,13 +86,14 @@ def test_a_rollback_that_is_undone_leaves_the_earlier_range():
     [
         pytest.param(10, [(11, 12)], [(11, 12)], id="from an earlier step"),
         pytest.param(20, [(26, 40), (50, 50)], [(26, 40), (50, 50)], id="from the same step"),
-        pytest.param(36, [(41, 45)], [(22, 36), (41, 45)], id="from within the range"),
+        pytest.param(33, [(41, 45)], [(22, 33), (41, 45)], id="from within the range"),
         pytest.param(60, [(61, 70)], [(22, 50), (61, 70)], id="from a later step"),
     ],
 )
 def test_a_later_range_replaces_what_lies_after_its_checkpoint(step, ranges, expected):
     core = megatron()
     skip(core, 20, (22, 50))
+    core.published(33)
     core.published(60)
     skip(core, step, *ranges)
     assert skipped(core) == skipped(next_attempt(core)) == expected
@@ -146,6 +147,15 @@ def test_only_another_experiment_that_starts_over_discards_the_range(is_new_star
     later.do(replace(BRIDGE, experiment=Experiment("other recipe", "later job"), is_new_start=is_new_start))
     assert skipped(next_attempt(later)) == expected
     assert bool(later.logged("skip")) == bool(expected)
+
+
+def test_a_return_brings_back_the_ranges_of_its_branch():
+    core = megatron()
+    skip(core, 10, (50, 55))
+    assert skipped(core) == [(50, 55)]
+    roll_back(core, 30)
+    assert (skipped(core), skipped(next_attempt(core))) == ([], [])
+    assert core.outcome() == Mentions("steps 50-55 no longer applies")
 
 
 @pytest.mark.parametrize("is_late", [False, True])
