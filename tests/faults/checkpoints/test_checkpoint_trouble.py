@@ -68,7 +68,7 @@ def test_training_continues_on_a_full_or_read_only_disk(disk: Path, launch: Call
     before = stamp(job)
     said = wait_new(job, before, "save_failed", "bytes are to be written")
     assert "ENOSPC" in said, said
-    assert f"{disk}/iter_" in said, said
+    assert f"{disk}/saving_" in said, said
     assert "were free when this began" in said, said
     newest = max(published(disk))
     verified(disk)
