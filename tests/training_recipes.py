@@ -80,7 +80,8 @@ class Recipes:
                 Path(programs, name).write_text(PROGRAM)
                 Path(programs, name).chmod(0o755)
             env = os.environ | {"PATH": f"{programs}:{os.environ['PATH']}"}
-            with subprocess.Popen(["bash", "-e", "-c", script], stdin=theirs, env=env) as bash:
+            # With a socket as its input, bash may read ~/.bashrc, which can change PATH.
+            with subprocess.Popen(["bash", "--norc", "-e", "-c", script], stdin=theirs, env=env) as bash:
                 theirs.close()
                 try:
                     for request in requests:
