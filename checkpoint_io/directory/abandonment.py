@@ -1,7 +1,7 @@
 """Makes a directory of checkpoints follow the rollbacks in its training's record. All functions block on the storage.
 
 One atomic write of that record makes a rollback take effect (`protocol/training.py`). The checkpoints that it has left
-then get the mark `ABANDONED`, whoever has written them, and the tracker files name the remaining branch. So programs
+then get the mark `ABANDONED`, with either writer, and the tracker files name the remaining branch. So programs
 that know no record, such as plain Megatron, follow the rollback too. The next job completes what a killed process has
 left undone.
 
